@@ -10,6 +10,8 @@
 //!                     (the NFS server recovers, and the thread stores its result)
 //! run(MountNfs, /a)   returns that result
 //! ```
+//!
+//! `run` waits as shown, `poll` never waits, and `detached` returns a future.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +23,7 @@ use std::time::{Duration, Instant};
 use caravel_host::PerHost;
 use nix::mount::{MntFlags, umount2};
 
-use crate::error::{Cause, io as failed};
+use crate::error::{self, Cause};
 
 /// The limit on running threads. It applies to each kind of operation separately, so that one kind
 /// cannot starve another.
@@ -68,50 +70,67 @@ enum State {
     /// A finished mount of a `local` volume. This state is kept so that retries do not apply
     /// `fsGroup` again, which can be slow.
     Mounted,
+    /// The result, which waits for a caller to collect it, and the time at which it was stored.
     Done(Result<(), Cause>, Instant),
 }
 
 // `PerHost` is like `LazyLock`, except that each host of a simulation has its own value.
 static OPERATIONS: PerHost<Mutex<BTreeMap<Key, State>>> = PerHost::new(Mutex::default);
+/// Wakes the callers of [`run`] when an operation finishes.
 static FINISHED: PerHost<Condvar> = PerHost::new(Condvar::new);
+/// The number of callers that are waiting in [`run`].
 static WAITERS: PerHost<AtomicUsize> = PerHost::new(AtomicUsize::default);
+
+fn drop_expired_results(table: &mut BTreeMap<Key, State>) {
+    table.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
+}
 
 fn operations() -> MutexGuard<'static, BTreeMap<Key, State>> {
     OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs `work` on a new thread. `finish` turns its result into the state to keep.
+/// Runs `work` on a new thread. `table` is the locked table of operations, and this function
+/// releases the lock. `final_state` turns the result into the state to keep, or into `None` to keep
+/// nothing.
 fn start<T>(
-    mut all: MutexGuard<'_, BTreeMap<Key, State>>,
+    mut table: MutexGuard<'_, BTreeMap<Key, State>>,
     key: &Key,
     work: impl FnOnce() -> T + Send + 'static,
-    finish: impl FnOnce(T) -> Option<State> + Send + 'static,
+    final_state: impl FnOnce(T) -> Option<State> + Send + 'static,
 ) -> io::Result<()> {
-    let running = |(other, state): &(&Key, &State)| {
-        other.0 == key.0 && matches!(state, State::Running | State::Cancelled(_))
+    let (operation, _) = key;
+    let has_thread_of_same_kind = |((other, _), state): &(&Key, &State)| {
+        other == operation && matches!(state, State::Running | State::Cancelled(_))
     };
-    if all.iter().filter(running).count() >= MAX_THREADS {
+    if table.iter().filter(has_thread_of_same_kind).count() >= MAX_THREADS {
         let why = format!("{MAX_THREADS} such operations are blocked on this node");
         return Err(io::Error::other(why));
     }
     let thread_key = key.clone();
-    all.insert(key.clone(), State::Running);
+    table.insert(key.clone(), State::Running);
     // Release the lock first. In a simulation, the closure below runs in this thread, and it takes
     // the lock itself.
-    drop(all);
+    drop(table);
     let started = caravel_host::spawn_detached("volume", move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-        let mut all = operations();
-        if let Some(State::Cancelled(top)) = all.get(&thread_key) {
-            let top = top.clone();
-            drop(all);
-            undo(&thread_key.1, &top);
+        let mut table = operations();
+        // The pod was removed while `work` ran. Undo the mount, without holding the lock.
+        if let Some(State::Cancelled(pod_dir)) = table.get(&thread_key) {
+            let pod_dir = pod_dir.clone();
+            drop(table);
+            let (_, target) = &thread_key;
+            undo(target, &pod_dir);
             operations().remove(&thread_key);
             return;
         }
-        match result.ok().and_then(finish) {
-            Some(state) => all.insert(thread_key, state),
-            None => all.remove(&thread_key),
+        // If `work` panicked, the entry is removed, so that a retry starts the operation again.
+        let state = match result {
+            Ok(result) => final_state(result),
+            Err(_panic) => None,
+        };
+        match state {
+            Some(state) => table.insert(thread_key, state),
+            None => table.remove(&thread_key),
         };
         FINISHED.notify_all();
     });
@@ -122,12 +141,15 @@ fn start<T>(
 }
 
 /// Undoes a mount that completed after its pod was removed, and deletes the mount point and its
-/// empty parents, up to and including the pod's directory `top`.
-fn undo(target: &Path, top: &Path) {
+/// empty parents, up to and including the pod's directory `pod_dir`.
+fn undo(target: &Path, pod_dir: &Path) {
     let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     // A subPath can be a file.
     let _ = std::fs::remove_file(target);
-    for directory in target.ancestors().take_while(|path| path.starts_with(top)) {
+    for directory in target
+        .ancestors()
+        .take_while(|path| path.starts_with(pod_dir))
+    {
         let _ = std::fs::remove_dir(directory);
     }
 }
@@ -140,22 +162,24 @@ pub(crate) fn run(
     work: impl FnOnce() -> Result<(), Cause> + Send + 'static,
 ) -> Result<(), Cause> {
     let key = (operation, path.to_owned());
-    let mut all = operations();
-    all.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
-    let is_running = |all: &mut BTreeMap<Key, State>| matches!(all.get(&key), Some(State::Running));
-    if !all.contains_key(&key) {
-        let keep = move |result| match (operation, result) {
+    let mut table = operations();
+    drop_expired_results(&mut table);
+    let is_running =
+        |table: &mut BTreeMap<Key, State>| matches!(table.get(&key), Some(State::Running));
+    // Only the call that starts the operation waits. A retry just checks for the result.
+    if !table.contains_key(&key) {
+        let final_state = move |result| match (operation, result) {
             (Operation::MountLocal, Ok(())) => Some(State::Mounted),
             (_, result) => Some(State::Done(result, Instant::now())),
         };
-        start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
+        start(table, &key, work, final_state).map_err(error::io("start an operation on", path))?;
         let may_wait_long = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_LONG_WAITERS;
         let wait = if may_wait_long { LONG_WAIT } else { SHORT_WAIT };
         let waited = FINISHED.wait_timeout_while(operations(), wait, is_running);
-        all = waited.unwrap_or_else(PoisonError::into_inner).0;
+        table = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
     }
-    take_result(&mut all, &key)
+    take_result(&mut table, &key)
 }
 
 /// Like [`run`], but never waits. It starts nothing while `limit` operations of this kind are
@@ -167,46 +191,49 @@ pub(crate) fn poll(
     work: impl FnOnce() -> Result<(), Cause> + Send + 'static,
 ) -> Result<(), Cause> {
     let key = (operation, path.to_owned());
-    let mut all = operations();
-    all.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
-    let siblings = all.iter().filter(|(other, state)| {
-        other.0 == operation && other.1.parent() == path.parent() && matches!(state, State::Running)
+    let mut table = operations();
+    drop_expired_results(&mut table);
+    let siblings = table.iter().filter(|((other, other_path), state)| {
+        *other == operation
+            && other_path.parent() == path.parent()
+            && matches!(state, State::Running)
     });
-    if !all.contains_key(&key) && siblings.count() < limit {
-        let keep = |result| Some(State::Done(result, Instant::now()));
-        start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
-        all = operations();
+    if !table.contains_key(&key) && siblings.count() < limit {
+        let final_state = |result| Some(State::Done(result, Instant::now()));
+        start(table, &key, work, final_state).map_err(error::io("start an operation on", path))?;
+        table = operations();
     }
-    take_result(&mut all, &key)
+    take_result(&mut table, &key)
 }
 
-/// Returns the operation's result, or [`Cause::Blocked`] if there is none yet.
-fn take_result(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
-    match all.get(key) {
+/// Returns the operation's result, or [`Cause::Blocked`] if there is none yet. A `Done` result is
+/// removed, so that the next call starts the operation again. `Mounted` stays.
+fn take_result(table: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
+    match table.get(key) {
         Some(State::Mounted) => return Ok(()),
         Some(State::Done(..)) => {}
         _ => return Err(Cause::Blocked),
     }
-    match all.remove(key) {
+    match table.remove(key) {
         Some(State::Done(result, _)) => result,
         _ => Err(Cause::Blocked),
     }
 }
 
-/// Drops the results for paths below `top`, which is being removed, and cancels the mounts that are
-/// still running there.
-pub(crate) fn cancel_below(top: &Path) {
+/// Drops the results for paths below `pod_dir`, which is being removed, and cancels the mounts that
+/// are still running there.
+pub(crate) fn cancel_below(pod_dir: &Path) {
     operations().retain(|(operation, path), state| {
         use Operation::{MountLocal, MountNfs, SubPath};
-        let is_below = path.starts_with(top);
-        if is_below
-            && matches!(
-                (operation, &*state),
-                (MountLocal | MountNfs | SubPath, State::Running)
-            )
-        {
-            *state = State::Cancelled(top.to_owned());
+        let is_below = path.starts_with(pod_dir);
+        let is_running_mount = matches!(
+            (operation, &*state),
+            (MountLocal | MountNfs | SubPath, State::Running)
+        );
+        if is_below && is_running_mount {
+            *state = State::Cancelled(pod_dir.to_owned());
         }
+        // Below `pod_dir`, keep only the entries whose thread is still running.
         !is_below || matches!(state, State::Running | State::Cancelled(_))
     });
 }
@@ -223,10 +250,12 @@ where
     T: Send + 'static,
     W: FnOnce() -> T + Send + 'static,
 {
-    let (key, all) = ((operation, path.to_owned()), operations());
+    let key = (operation, path.to_owned());
+    let table = operations();
+    // If the work does not start, `sender` is dropped, and the future resolves to `None`.
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    if !all.contains_key(&key) {
-        let _ = start(all, &key, work, |result| {
+    if !table.contains_key(&key) {
+        let _ = start(table, &key, work, |result| {
             let _ = sender.send(result);
             None
         });
@@ -256,9 +285,10 @@ mod tests {
         assert!(matches!(retry(), Err(Cause::Blocked)));
         assert!(run(Operation::MountNfs, other, || Ok(())).is_ok());
 
+        // Unblock the operation. One retry collects its error, and the next retry runs anew.
         drop(release);
         let key = (Operation::MountNfs, path.to_owned());
-        drop(FINISHED.wait_while(operations(), |all| matches!(all[&key], State::Running)));
+        drop(FINISHED.wait_while(operations(), |table| matches!(table[&key], State::Running)));
         assert!(matches!(retry(), Err(Cause::NoFileSystem(_))));
         assert!(retry().is_ok());
     }
@@ -274,8 +304,8 @@ mod tests {
             assert!(matches!(polled, Err(Cause::Blocked)));
             (release.send(()).is_ok(), release)
         };
-        let all = ["/a/1", "/a/2", "/b/1"].map(is_started);
-        assert_eq!(all.map(|(started, _)| started), [true, false, true]);
+        let attempts = ["/a/1", "/a/2", "/b/1"].map(is_started);
+        assert_eq!(attempts.map(|(started, _)| started), [true, false, true]);
     }
 
     #[test]

@@ -10,6 +10,8 @@ use k8s_openapi::api::core::v1::{
 
 use crate::error::Cause;
 
+const DEFAULT_TOKEN_SECONDS: i64 = 3600;
+
 /// A service account token that a projected volume needs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenRequest {
@@ -123,19 +125,19 @@ pub fn needs(pod: &Pod) -> Needs {
         if let Some(name) = volume.secret.as_ref().and_then(|s| s.secret_name.clone()) {
             needs.secrets.insert(name);
         }
-        for source in volume
+        for projection in volume
             .projected
             .iter()
             .flat_map(|p| p.sources.iter().flatten())
         {
-            if let Some(source) = &source.config_map {
-                needs.config_maps.insert(source.name.clone());
+            if let Some(config_map) = &projection.config_map {
+                needs.config_maps.insert(config_map.name.clone());
             }
-            if let Some(source) = &source.secret {
-                needs.secrets.insert(source.name.clone());
+            if let Some(secret) = &projection.secret {
+                needs.secrets.insert(secret.name.clone());
             }
-            needs.trust_bundles |= source.cluster_trust_bundle.is_some();
-            if let Some(token) = &source.service_account_token {
+            needs.trust_bundles |= projection.cluster_trust_bundle.is_some();
+            if let Some(token) = &projection.service_account_token {
                 needs.tokens.insert(token_request(token));
             }
         }
@@ -149,6 +151,6 @@ pub(crate) fn token_request(
 ) -> TokenRequest {
     TokenRequest {
         audience: token.audience.clone().unwrap_or_default(),
-        expiration_seconds: token.expiration_seconds.unwrap_or(3600),
+        expiration_seconds: token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS),
     }
 }

@@ -52,7 +52,9 @@ pub fn setup(
     let mut errors = Vec::new();
     for volume in volumes(pod).filter(|volume| volume.image.is_none()) {
         match setup_volume(pod_dir, volume, pod, objects, facts, group, mounter) {
-            Ok(path) => paths.extend([(volume.name.clone(), path)]),
+            Ok(path) => {
+                paths.insert(volume.name.clone(), path);
+            }
             Err(cause) => errors.push(cause.of(&volume.name)),
         }
         if errors.len() == MAX_FAILURES {
@@ -75,10 +77,13 @@ pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> V
     let mut errors = Vec::new();
     for volume in caravel_pod::volumes::used(pod) {
         let dir = volume_dir(pod_dir, volume);
-        if let Some(files) = files(volume, pod, objects, facts)
-            && writer::is_written(&dir)
-            && let Err(cause) = files.and_then(|files| write(&dir, &files, fs_group(pod)))
-        {
+        let Some(content) = files(volume, pod, objects, facts) else {
+            continue;
+        };
+        if !writer::is_written(&dir) {
+            continue;
+        }
+        if let Err(cause) = content.and_then(|content| write(&dir, &content, fs_group(pod))) {
             errors.push(cause.of(&volume.name));
         }
     }
@@ -104,6 +109,7 @@ fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
         .join(&volume.name)
 }
 
+/// Sets up one volume according to its type, and returns its path. `group` is the pod's `fsGroup`.
 fn setup_volume(
     pod_dir: &Path,
     volume: &Volume,
@@ -130,11 +136,12 @@ fn setup_volume(
     if let Some(source) = &volume.empty_dir {
         return empty_dir(&dir, source, pod, facts, mounter).map(|()| dir);
     }
-    let Some(files) = files(volume, pod, objects, facts) else {
-        return Err(Cause::Unsupported(kind_name(volume)));
+    // The remaining supported types are configMap, secret, downwardAPI and projected.
+    let Some(content) = files(volume, pod, objects, facts) else {
+        return Err(Cause::Unsupported(source_field_name(volume)));
     };
     // Report a missing object before creating anything.
-    let files = files?;
+    let content = content?;
     create(&dir)?;
     // Secrets and tokens must not be written to disk.
     if volume.secret.is_some() || volume.projected.is_some() {
@@ -145,7 +152,7 @@ fn setup_volume(
             .tmpfs(&dir, Some(bytes))
             .map_err(io("mount tmpfs on", &dir))?;
     }
-    write(&dir, &files, group)?;
+    write(&dir, &content, group)?;
     Ok(dir)
 }
 
@@ -167,6 +174,14 @@ pub(crate) fn create(dir: &Path) -> Result<(), Cause> {
         .map_err(io("create", dir))
 }
 
+/// Sets up an emptyDir. This runs again for existing volumes, so there are three cases:
+///
+/// - A new volume on disk is made by [`create_on_disk`].
+/// - A volume in memory or on huge pages is mounted, unless it already is. Only a new mount gets
+///   its mode and group.
+/// - An existing volume on disk is left as it is.
+///
+/// An unknown medium or an invalid page size is an error only at the first setup.
 fn empty_dir(
     dir: &Path,
     source: &EmptyDirVolumeSource,
@@ -176,38 +191,38 @@ fn empty_dir(
 ) -> Result<(), Cause> {
     let group = fs_group(pod);
     let is_first_setup = !dir.exists();
-    let is_unknown =
-        |medium: &&str| !matches!(*medium, "" | "Memory") && !medium.starts_with("HugePages");
-    if let Some(medium) = source
-        .medium
-        .as_deref()
-        .filter(is_unknown)
-        .filter(|_| is_first_setup)
-    {
+    let medium = source.medium.as_deref().unwrap_or_default();
+    let is_huge_pages = medium.starts_with("HugePages");
+    let is_known = is_huge_pages || matches!(medium, "" | "Memory");
+    if is_first_setup && !is_known {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
     // Do not mount hugetlbfs over a directory with files. Either hugetlbfs is already mounted
     // there, or an earlier release created the volume as a plain directory.
     let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    let huge =
-        (source.medium.as_deref()).filter(|medium| medium.starts_with("HugePages") && !has_files);
-    let page_size = huge.map(|medium| huge_pages::page_size(pod, medium));
-    let page_size = page_size
-        .filter(|size| is_first_setup || size.is_ok())
-        .transpose()
-        .map_err(Cause::Field)?;
-    let needs_mount = page_size.is_some() || source.medium.as_deref() == Some("Memory");
+    let hugetlbfs_page_size = if is_huge_pages && !has_files {
+        match huge_pages::page_size(pod, medium) {
+            Ok(bytes) => Some(bytes),
+            Err(why) if is_first_setup => return Err(Cause::Field(why)),
+            Err(_) => None,
+        }
+    } else {
+        None
+    };
+    let is_in_memory = medium == "Memory";
+    let needs_mount = hugetlbfs_page_size.is_some() || is_in_memory;
     if is_first_setup && !needs_mount {
         return create_on_disk(dir, source, group);
     }
     // After a reboot the directory still exists but is not a mount point, so its mount will be new.
-    let is_new = is_first_setup
-        || needs_mount
-            && !mounter
-                .below(dir)
-                .is_ok_and(|all| all.iter().any(|path| path == dir));
+    let is_mount_point = || {
+        mounter
+            .below(dir)
+            .is_ok_and(|all| all.iter().any(|path| path == dir))
+    };
+    let is_new = is_first_setup || (needs_mount && !is_mount_point());
     create(dir)?;
-    if let Some(bytes) = page_size {
+    if let Some(bytes) = hugetlbfs_page_size {
         let file_system = FileSystem {
             kind: "hugetlbfs",
             source: "nodev".into(),
@@ -216,7 +231,7 @@ fn empty_dir(
         };
         (mounter.file_system(&file_system, dir)).map_err(io("mount hugetlbfs on", dir))?;
     }
-    if source.medium.as_deref() == Some("Memory") {
+    if is_in_memory {
         let bytes = memory::of_empty_dir(source, pod, facts);
         mounter
             .tmpfs(dir, bytes)
@@ -265,7 +280,7 @@ fn set_mode_and_group(
 }
 
 /// The name of the volume's source field in a manifest, such as `iscsi`.
-fn kind_name(volume: &Volume) -> String {
+fn source_field_name(volume: &Volume) -> String {
     let written = caravel_codec::to_value(volume);
     let mut fields = written
         .as_object()
@@ -395,7 +410,8 @@ mod tests {
     fn a_failing_volume_keeps_its_content_and_the_others_are_refreshed() {
         let pod = pod_of_all_sources();
         let facts = Facts::default();
-        // The faults to inject (see the `match` below), and the volumes that then fail.
+        // The faults to inject, and the volumes that then fail. The first two remove a ConfigMap or
+        // its key. The others make the fetch of an object fail.
         for (faults, expected) in [
             ("deleted", "items"),
             ("renamed", "items"),
@@ -447,6 +463,7 @@ mod tests {
             let errors = refresh(top.path(), &pod, &objects, &facts);
             let failed = Vec::from_iter(errors.into_iter().map(|error| error.volume));
             assert_eq!(failed.join(" "), expected, "{faults}");
+            // Exactly the failed volumes still have their old content.
             for (volume, old) in volumes(&pod).zip(before) {
                 let name = &volume.name;
                 assert_eq!(read(name) == old, failed.contains(name), "{faults}: {name}");

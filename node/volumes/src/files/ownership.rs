@@ -36,9 +36,10 @@ pub(crate) fn apply_to_volume(volume: &File, pod: &Pod) -> io::Result<()> {
         return Ok(());
     };
     let root = fstat(volume)?;
-    let on_root_mismatch = context.and_then(|context| context.fs_group_change_policy.as_deref())
+    let only_on_root_mismatch = context
+        .and_then(|context| context.fs_group_change_policy.as_deref())
         == Some("OnRootMismatch");
-    if on_root_mismatch && has_ownership(&root, group) {
+    if only_on_root_mismatch && has_ownership(&root, group) {
         return Ok(());
     }
     // `walk` visits everything below the root.

@@ -85,12 +85,19 @@ fn quotactl(file: &File, request: Request<'_>) -> Result<(), Errno> {
     Errno::result(result).map(drop)
 }
 
-/// `FS_IOC_FSSETXATTR` if `write`, else `FS_IOC_FSGETXATTR`.
+#[derive(Clone, Copy)]
+enum Access {
+    /// `FS_IOC_FSGETXATTR`
+    Read,
+    /// `FS_IOC_FSSETXATTR`
+    Write,
+}
+
 #[allow(unsafe_code)]
-fn fsxattr(file: &File, write: bool, attributes: &mut Attributes) -> Result<(), Errno> {
-    let request = match write {
-        true => nix::request_code_write!(b'X', 32, size_of::<Attributes>()),
-        false => nix::request_code_read!(b'X', 31, size_of::<Attributes>()),
+fn fsxattr(file: &File, access: Access, attributes: &mut Attributes) -> Result<(), Errno> {
+    let request = match access {
+        Access::Write => nix::request_code_write!(b'X', 32, size_of::<Attributes>()),
+        Access::Read => nix::request_code_read!(b'X', 31, size_of::<Attributes>()),
     };
     // SAFETY: both requests take a `struct fsxattr`, which is borrowed for this call.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), request, std::ptr::from_mut(attributes)) };
@@ -101,10 +108,11 @@ fn fsxattr(file: &File, write: bool, attributes: &mut Attributes) -> Result<(), 
 /// a project, because a new project would bypass the limit that the administrator has set.
 pub(crate) fn is_available(parent: &File) -> bool {
     let (mut status, mut attributes) = (Status::default(), Attributes::default());
+    // The kernel requires the version of the structure, `FS_QSTATV_VERSION1`.
     status.version[0] = 1;
     quotactl(parent, Request::Status(&mut status)).is_ok()
         && status.flags & FS_QUOTA_PDQ_ENFD != 0
-        && fsxattr(parent, false, &mut attributes).is_ok()
+        && fsxattr(parent, Access::Read, &mut attributes).is_ok()
         && attributes.project == 0
 }
 
@@ -121,24 +129,29 @@ pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
     // An ID counts as used only once it has a limit, so allocations are serialized.
     static ALLOCATING: Mutex<()> = Mutex::new(());
     let _guard = ALLOCATING.lock();
-    let id = assigned(directory).map_or_else(|| unused_id(directory), Ok)?;
+    let id = match assigned(directory) {
+        Some(id) => id,
+        None => unused_id(directory)?,
+    };
     let text = id.to_string();
     fsetxattr(directory, ATTRIBUTE, text.as_bytes(), XattrFlags::empty())?;
     set_limit(directory, id, Some(bytes))?;
     let mut attributes = Attributes::default();
-    fsxattr(directory, false, &mut attributes)?;
+    fsxattr(directory, Access::Read, &mut attributes)?;
     attributes.project = id;
     attributes.flags |= FS_XFLAG_PROJINHERIT;
-    fsxattr(directory, true, &mut attributes)?;
+    fsxattr(directory, Access::Write, &mut attributes)?;
     directory.sync_all()
 }
 
 /// Changes the limit, or removes it if `bytes` is `None`. Returns false for a directory that was
 /// never assigned a project.
 pub(crate) fn resize(directory: &File, bytes: Option<u64>) -> io::Result<bool> {
-    assigned(directory).map_or(Ok(false), |id| {
-        set_limit(directory, id, bytes).map(|()| true)
-    })
+    let Some(id) = assigned(directory) else {
+        return Ok(false);
+    };
+    set_limit(directory, id, bytes)?;
+    Ok(true)
 }
 
 fn set_limit(file: &File, id: u32, bytes: Option<u64>) -> io::Result<()> {

@@ -31,6 +31,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     let current = fs::read_link(dir.join(DATA)).ok();
     let top_level_names: BTreeSet<&str> =
         files.keys().filter_map(|p| p.split('/').next()).collect();
+    // If the content is unchanged, no new directory is needed.
     if let Some(current) = &current
         && has_same_content(&dir.join(current), files)
     {
@@ -42,7 +43,16 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     let stamp = caravel_host::clock::machine_now()
         .strftime("..%Y_%m_%d_%H_%M_%S.%9f")
         .to_string();
-    let new_dir = dir.join(&stamp);
+    write_new_dir(dir, &stamp, files, group)?;
+    switch_data_link(dir, &stamp)?;
+    link_top_level_names(dir, &top_level_names)?;
+    remove_outdated(dir, &stamp, &top_level_names)?;
+    Ok(true)
+}
+
+/// Writes the files to the new subdirectory `stamp`, to which no link points yet.
+fn write_new_dir(dir: &Path, stamp: &str, files: &Files, group: Option<u32>) -> Result<(), Cause> {
+    let new_dir = dir.join(stamp);
     DirBuilder::new()
         .mode(0o755)
         .create(&new_dir)
@@ -56,15 +66,25 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
             return Err(failed("write", &target)(error));
         }
     }
+    Ok(())
+}
+
+/// Points `..data` to the subdirectory `stamp`, by renaming a temporary link over it.
+fn switch_data_link(dir: &Path, stamp: &str) -> Result<(), Cause> {
+    // An interrupted write may have left the temporary link behind.
     let link = dir.join("..data_tmp");
     match fs::remove_file(&link) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &link)(e)),
         _ => {}
     }
-    symlink(&stamp, &link).map_err(failed("link", &link))?;
+    symlink(stamp, &link).map_err(failed("link", &link))?;
     let data = dir.join(DATA);
-    caravel_host::files::rename(&link, &data).map_err(failed("replace", &data))?;
-    for name in &top_level_names {
+    caravel_host::files::rename(&link, &data).map_err(failed("replace", &data))
+}
+
+/// Links each top-level name, such as `config.yaml`, into `..data`.
+fn link_top_level_names(dir: &Path, names: &BTreeSet<&str>) -> Result<(), Cause> {
+    for name in names {
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
         // A directory here is the mount point of another volume.
@@ -75,6 +95,11 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
             symlink(&to, &visible).map_err(failed("link", &visible))?;
         }
     }
+    Ok(())
+}
+
+/// Removes the directories of earlier writes, and the links that are not in `names`.
+fn remove_outdated(dir: &Path, stamp: &str, names: &BTreeSet<&str>) -> Result<(), Cause> {
     for entry in fs::read_dir(dir).map_err(failed("list", dir))? {
         let entry = entry.map_err(failed("list", dir))?;
         let name = entry.file_name();
@@ -82,13 +107,14 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         let path = entry.path();
         if name == DATA || name == stamp {
             continue;
-        } else if name.starts_with("..") {
+        }
+        if name.starts_with("..") {
             caravel_tree::remove(&path).map_err(failed("remove", &path))?;
-        } else if !top_level_names.contains(name) && path.is_symlink() {
+        } else if !names.contains(name) && path.is_symlink() {
             fs::remove_file(&path).map_err(failed("remove", &path))?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Creates the top-level symlinks, such as `config.yaml`, that are missing. That happens if a write
@@ -108,9 +134,12 @@ fn create_missing_links(dir: &Path, names: &BTreeSet<&str>) -> Result<bool, Caus
 /// Sets the directory's group to the `fsGroup`. With the setgid bit, the directories and links
 /// below it inherit the group.
 fn set_group(dir: &Path, group: u32) -> io::Result<()> {
+    const SETGID: u32 = 0o2000;
+    const OWNER_AND_GROUP_MAY_LIST: u32 = 0o550;
     std::os::unix::fs::chown(dir, None, Some(group))?;
     let mode = fs::metadata(dir)?.permissions().mode();
-    fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o2550))
+    let new_mode = mode | SETGID | OWNER_AND_GROUP_MAY_LIST;
+    fs::set_permissions(dir, fs::Permissions::from_mode(new_mode))
 }
 
 fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io::Result<()> {
@@ -142,19 +171,24 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
 
 /// Whether the directory `top` holds exactly the contents of `files`.
 fn has_same_content(top: &Path, files: &Files) -> bool {
+    // First check that the tree has no extra file, and then compare the contents.
     let mut pending = vec![top.to_owned()];
     while let Some(dir) = pending.pop() {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let (path, Ok(meta)) = (entry.path(), entry.metadata()) else {
+        let Ok(entries) = fs::read_dir(&dir) else {
+            continue;
+        };
+        for entry in entries.flatten() {
+            let path = entry.path();
+            let Ok(meta) = entry.metadata() else {
                 return false;
             };
             let name = path.strip_prefix(top).ok().and_then(Path::to_str);
             // The runtime creates an empty file with mode 0 as the mount point of another volume's
             // file.
-            let mount_point = meta.len() == 0 && meta.permissions().mode() & 0o777 == 0;
+            let is_mount_point = meta.len() == 0 && meta.permissions().mode() & 0o777 == 0;
             if meta.is_dir() {
                 pending.push(path);
-            } else if !mount_point && !name.is_some_and(|name| files.contains_key(name)) {
+            } else if !is_mount_point && !name.is_some_and(|name| files.contains_key(name)) {
                 return false;
             }
         }

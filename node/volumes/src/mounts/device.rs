@@ -62,7 +62,10 @@ pub(crate) fn mount(
     };
     let step = plan(&content, device.fs_type, read_only);
     let kind = match step.map_err(|why| Cause::Device(path.to_owned(), why))? {
-        Step::Format(kind) => format(path, kind).map(|()| kind)?,
+        Step::Format(kind) => {
+            format(path, kind)?;
+            kind
+        }
         Step::Mount(kind) => kind,
     };
     let mut file_system = FileSystem {

@@ -118,7 +118,9 @@ impl Mounter for KernelMounter {
             (StatVfsMountFlags::NODEV, MsFlags::MS_NODEV),
             (StatVfsMountFlags::NOEXEC, MsFlags::MS_NOEXEC),
         ] {
-            flags.set(flag, flags.contains(flag) || inherited.contains(present));
+            if inherited.contains(present) {
+                flags.insert(flag);
+            }
         }
         let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
         Ok(mount(
@@ -158,7 +160,9 @@ impl Mounter for KernelMounter {
                 tmpfs(&size)?;
                 LACKS_NOSWAP.store(true, Ordering::Relaxed);
                 let swaps = std::fs::read_to_string("/proc/swaps").unwrap_or_default();
-                if swaps.lines().count() > 1 {
+                // The first line is a heading.
+                let has_swap = swaps.lines().count() > 1;
+                if has_swap {
                     tracing::warn!(
                         "Secrets and tokens may be written to swap: turn it off, or use Linux 6.4 or later"
                     );
@@ -199,10 +203,12 @@ impl Mounter for KernelMounter {
     }
 
     fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
-        let (table, real) = (caravel_tree::mounts::table()?, as_in_mount_table(top));
+        let table = caravel_tree::mounts::table()?;
+        let resolved_top = as_in_mount_table(top);
         let mut found: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
             .filter_map(|(path, _)| {
-                Some(top.iter().chain(path.strip_prefix(&real).ok()?).collect())
+                let relative = path.strip_prefix(&resolved_top).ok()?;
+                Some(top.iter().chain(relative).collect())
             })
             .collect();
         found.sort();

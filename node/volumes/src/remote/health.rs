@@ -53,7 +53,9 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
         path: mount.path.clone(),
     }));
     let report = match probe::read(volume, &paths, probe::TIMEOUT, mounter) {
-        Ok(report) => report?,
+        Ok(Some(report)) => report,
+        // The volume is not remote.
+        Ok(None) => return None,
         Err(error) => {
             return Some(Health {
                 space: Err(error),
@@ -65,7 +67,10 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
     let states = mounts.iter().zip(&report.places);
     let states =
         states.map(|(mount, container)| state(report.volume, *container, mount.is_sub_path));
-    let space = report.volume.error.map_or(report.space, Err);
+    let space = match report.volume.error {
+        Some(errno) => Err(errno),
+        None => report.space,
+    };
     Some(Health {
         space: space.map_err(io::Error::from_raw_os_error),
         mounts: states.collect(),
@@ -78,15 +83,16 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
 fn state(volume: Access, container: Access, is_sub_path: bool) -> MountState {
     let devices = volume.device.zip(container.device);
     let is_other_device = devices.is_some_and(|(current, in_container)| current != in_container);
-    // If the container sees another file system and that is NFS, it is an old mount that the node
-    // has aborted and replaced. The old mount may start to work again, and the node could then no
-    // longer cut off its writes, so it counts as lost. If the other file system works and is not
-    // NFS, the container has mounted it over the volume itself.
-    let is_stale_or_old_nfs = container.is_stale() || is_other_device && container.is_nfs;
-    // A subPath is exempt from `is_stale_or_old_nfs`. It can be a nested NFS export with its own
-    // device number, and it becomes stale when its file is deleted.
-    let is_lost =
-        is_other_device && container.error.is_some() || is_stale_or_old_nfs && !is_sub_path;
+    // Another file system that fails is an old mount, whose client the node has replaced.
+    let is_failing_old_mount = is_other_device && container.error.is_some();
+    // Another file system that works is an old mount too if it is NFS. An aborted NFS mount may
+    // start to work again, and the node could then no longer cut off its writes. Any other working
+    // file system is one that the container itself has mounted over the volume.
+    let is_working_old_nfs = is_other_device && container.is_nfs;
+    // For a subPath, the next two signs prove nothing. A subPath becomes stale when its file is
+    // deleted, and it can be a nested NFS export with its own device number.
+    let is_stale_or_old_nfs = container.is_stale() || is_working_old_nfs;
+    let is_lost = is_failing_old_mount || (is_stale_or_old_nfs && !is_sub_path);
     if is_lost || volume.is_stale() {
         return MountState::Lost;
     }
@@ -111,7 +117,8 @@ mod tests {
             error: Some(error).filter(|error| *error != 0),
             is_nfs: device == NFS_DEVICE,
         };
-        // `volume` and `container` are `(device number, errno)`, where 0 means none.
+        // `volume` and `container` are the results of reading on the node and in the container.
+        // Each is `(device number, errno)`, where 0 means none.
         for (case, volume, container, is_sub_path, expected) in [
             ("healthy", (1, 0), (1, 0), false, Readable),
             ("chroot", (1, 0), (0, 0), false, Readable),

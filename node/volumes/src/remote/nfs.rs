@@ -7,6 +7,9 @@
 //! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. If
 //! either is missing, `mount.nfs` would refuse to mount. This module mounts with `nolock` instead,
 //! so that locks are local to the node. The node warns about that (`guarantees.rs`).
+//!
+//! [`attempts`] lists the mounts to try, and [`negotiate`] tries them. Without mount options, the
+//! order is `vers=4.2`, `vers=4.1`, `vers=4.0`, `vers=3,lock`, and `vers=3,nolock`.
 
 mod rpc;
 
@@ -30,7 +33,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(8);
 /// The protocol versions to try, newest first.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
 
-/// Creates `target` and mounts the export there.
+/// Creates `target` and mounts the export there, with a deadline.
 pub(crate) fn mount(
     source: &NFSVolumeSource,
     options: &[String],
@@ -47,6 +50,7 @@ pub(crate) fn mount(
     mounter.with_deadline(Operation::MountNfs, target, Box::new(work))
 }
 
+/// Mounts the export at the existing directory `target`, without a deadline.
 pub(crate) fn mount_blocking(
     source: NFSVolumeSource,
     options: &[String],
@@ -71,7 +75,8 @@ fn negotiate(
     mounter: &dyn Mounter,
 ) -> io::Result<()> {
     let server = reachable_address(&source.server, port(options))?;
-    let (mut refusal, mut last_error) = (None, io::Error::from(io::ErrorKind::Unsupported));
+    let mut first_refusal = None;
+    let mut last_error = io::Error::from(io::ErrorKind::Unsupported);
     for Attempt {
         file_system,
         adds_locks,
@@ -84,20 +89,22 @@ fn negotiate(
             return Ok(());
         };
         match error.raw_os_error() {
+            // The kernel has no NFS client, so no version can work.
             Some(ENODEV) => return Err(error),
             // An attempt with `nolock` follows.
             _ if adds_locks => last_error = error,
             // This version is not supported, so try the next one.
             Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last_error = error,
             // The path may be exported for version 3 only.
-            Some(ENOENT | EPERM) => refusal = refusal.or(Some(error)),
+            Some(ENOENT | EPERM) => first_refusal = first_refusal.or(Some(error)),
+            // Another version would not help with any other error.
             _ => {
                 last_error = error;
                 break;
             }
         }
     }
-    let error = refusal.unwrap_or(last_error);
+    let error = first_refusal.unwrap_or(last_error);
     let hint = match error.raw_os_error() {
         Some(EINVAL) => "; check mountOptions",
         _ => "",
@@ -110,8 +117,8 @@ fn negotiate(
 
 pub(crate) fn port(options: &[String]) -> u16 {
     let (_, options) = mount_options::split(options);
-    let port = |option: &&str| option.strip_prefix("port=")?.parse().ok();
-    let given = options.iter().find_map(port);
+    let parse_port = |option: &&str| option.strip_prefix("port=")?.parse().ok();
+    let given = options.iter().find_map(parse_port);
     given.filter(|port| *port != 0).unwrap_or(PORT)
 }
 
@@ -164,51 +171,63 @@ struct Attempt {
 /// Lists the mounts to try, in order.
 fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) -> Vec<Attempt> {
     let (mut flags, mut rest) = mount_options::split(options);
-    let mut version = None;
-    rest.retain(|option| {
-        let wanted = option.strip_prefix("vers=");
-        let wanted = wanted.or_else(|| option.strip_prefix("nfsvers="));
-        version = wanted.or(version);
-        wanted.is_none()
-    });
+    // Take the version out of the options, because each attempt names its own.
+    let requested_version = rest.iter().copied().rev().find_map(version_in);
+    rest.retain(|option| version_in(option).is_none());
     if source.read_only == Some(true) {
         flags |= MsFlags::MS_RDONLY;
     }
-    let versions = match version {
+    let has_minor_version = rest
+        .iter()
+        .any(|option| option.starts_with("minorversion="));
+    let versions = match requested_version {
         None => VERSIONS.to_vec(),
         // The kernel reads a bare 4 as 4.0, whereas `mount.nfs` negotiates the minor version.
-        Some("4")
-            if !rest
-                .iter()
-                .any(|option| option.starts_with("minorversion=")) =>
-        {
-            VERSIONS[..3].to_vec()
-        }
+        Some("4") if !has_minor_version => Vec::from_iter(
+            VERSIONS
+                .into_iter()
+                .filter(|version| version.starts_with('4')),
+        ),
         Some(version) => vec![version],
     };
     let host = match source.server.parse() {
         Ok(std::net::IpAddr::V6(address)) => format!("[{address}]"),
         _ => source.server.clone(),
     };
-    let attempt = |version: &str| {
-        let mut all = vec![format!("vers={version}"), format!("addr={}", server.ip())];
-        all.extend(rest.iter().map(|option| (*option).to_owned()));
-        let with = |suffix: &str, adds_locks| Attempt {
-            file_system: FileSystem {
-                kind: "nfs",
-                source: format!("{host}:{}", source.path),
-                flags,
-                options: all.join(",") + suffix,
-            },
-            adds_locks,
+    let mut in_order = Vec::new();
+    for version in versions {
+        let mut kernel_options = vec![format!("vers={version}"), format!("addr={}", server.ip())];
+        kernel_options.extend(rest.iter().map(|option| (*option).to_owned()));
+        let file_system = |lock_option: &str| FileSystem {
+            kind: "nfs",
+            source: format!("{host}:{}", source.path),
+            flags,
+            options: kernel_options.join(",") + lock_option,
         };
         if version.starts_with('3') && !mount_options::specifies_locking(&rest) {
-            vec![with(",lock", true), with(",nolock", false)]
+            in_order.push(Attempt {
+                file_system: file_system(",lock"),
+                adds_locks: true,
+            });
+            in_order.push(Attempt {
+                file_system: file_system(",nolock"),
+                adds_locks: false,
+            });
         } else {
-            vec![with("", false)]
+            in_order.push(Attempt {
+                file_system: file_system(""),
+                adds_locks: false,
+            });
         }
-    };
-    versions.into_iter().flat_map(attempt).collect()
+    }
+    in_order
+}
+
+/// Returns the protocol version that a mount option requests, if it is such an option.
+fn version_in(option: &str) -> Option<&str> {
+    option
+        .strip_prefix("vers=")
+        .or_else(|| option.strip_prefix("nfsvers="))
 }
 
 #[cfg(test)]

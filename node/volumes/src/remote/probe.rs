@@ -78,7 +78,11 @@ pub(crate) fn read(
 
 fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
     // Wait until the killed probes of this volume have exited.
-    if !poll_until(deadline, || killed().iter().all(|(path, _)| path != volume)) {
+    if !poll_until(deadline, || {
+        reap_and_lock_killed()
+            .iter()
+            .all(|(path, _)| path != volume)
+    }) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let mut child = command
@@ -90,11 +94,11 @@ fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec
         return Ok(child.wait_with_output()?.stdout);
     }
     let _ = child.kill();
-    killed().push((volume.to_owned(), child));
+    reap_and_lock_killed().push((volume.to_owned(), child));
     Err(io::ErrorKind::TimedOut.into())
 }
 
-fn killed() -> MutexGuard<'static, Vec<(PathBuf, Child)>> {
+fn reap_and_lock_killed() -> MutexGuard<'static, Vec<(PathBuf, Child)>> {
     let mut killed = KILLED.lock().unwrap_or_else(PoisonError::into_inner);
     killed.retain_mut(|(_, child)| is_running(child));
     killed
@@ -108,10 +112,10 @@ fn is_running(child: &mut Child) -> bool {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, volume: &str, milliseconds: u64) -> Result<Vec<u8>, io::ErrorKind> {
+    fn shell(script: &str, volume: &str, timeout_ms: u64) -> Result<Vec<u8>, io::ErrorKind> {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        let deadline = Instant::now() + Duration::from_millis(milliseconds);
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms);
         run(command, volume.as_ref(), deadline).map_err(|error| error.kind())
     }
 
@@ -127,7 +131,7 @@ mod tests {
         // `cat` plays a killed probe that does not exit. It runs until its input is closed.
         let mut stuck = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let input = stuck.stdin.take();
-        killed().push(("/hung".into(), stuck));
+        reap_and_lock_killed().push(("/hung".into(), stuck));
         assert_eq!(shell("true", "/hung", 50), Err(io::ErrorKind::TimedOut));
         assert!(shell("true", "/other", 60_000).is_ok());
         drop(input);

@@ -67,10 +67,12 @@ pub(crate) fn home(target: &Path) -> &Path {
 
 /// Whether `path` is the [`target`] of a shared volume.
 pub fn is_target(path: &Path) -> bool {
-    // The outer `home` call returns the home's parent directory.
-    path.ends_with(TARGET) && home(home(path)).ends_with(HOMES)
+    let home_dir = home(path);
+    let homes_dir = home_dir.parent().unwrap_or(home_dir);
+    path.ends_with(TARGET) && homes_dir.ends_with(HOMES)
 }
 
+/// Whether `path` is the target of a shared volume whose client has exited or was aborted.
 pub(crate) fn has_lost_client(path: &Path, mounter: &dyn Mounter) -> bool {
     is_target(path) && !mounter.clients().is_live(home(path))
 }
@@ -101,19 +103,23 @@ pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause>
         let report = read(target).or_else(|| read(&home.join(SHARE_MOUNT_POINT)));
         matches!(report, Some(Ok(report)) if report.volume.is_stale())
     };
-    if is_stale() {
-        std::thread::sleep(STALE_RECHECK_DELAY);
-        if !is_stale() {
-            return Ok(());
-        }
-        let aborted = mounter.clients().abort(home);
-        aborted.map_err(failed("abort", home))?;
+    if !is_stale() {
+        return Ok(());
     }
-    Ok(())
+    std::thread::sleep(STALE_RECHECK_DELAY);
+    if !is_stale() {
+        return Ok(());
+    }
+    let aborted = mounter.clients().abort(home);
+    aborted.map_err(failed("abort", home))
 }
 
 /// Mounts the volume, in place of a broken mount if there is one. Blocks while the file servers do
-/// not respond.
+/// not respond. The steps are:
+///
+/// 1. [`abort_if_stale`] aborts a client whose mount the file server has invalidated.
+/// 2. `connect` reuses a live client, or starts a new one that mounts the share at `share/`.
+/// 3. The volume's directory in the share is bind-mounted at `target`.
 ///
 /// # Errors
 /// The file system cannot be mounted, or lacks the volume's directory.
@@ -127,6 +133,7 @@ pub fn mount(
     abort_if_stale(target, mounter)?;
     let root = connect(share, secret, home(target), cgroup_parent, mounter)?;
     let directory = open_directory(&root, share, OFlags::PATH)?;
+    // A bind mount with a deleted source cannot be bind-mounted into a container, so replace it.
     if is_unlinked(target, mounter) {
         detach(target, mounter).map_err(failed("unmount", target))?;
     }
@@ -160,10 +167,12 @@ pub fn abort(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         homes => homes?,
     };
+    // Abort every client before the first error is returned.
     let results = Vec::from_iter(homes.map(|home| mounter.clients().abort(&home?.path())));
     results.into_iter().collect()
 }
 
+/// Opens the root of the share through the client at `home`, and starts that client if needed.
 fn connect(
     share: &Share,
     secret: &Secret,
@@ -172,6 +181,7 @@ fn connect(
     mounter: &dyn Mounter,
 ) -> Result<File, Cause> {
     if !mounter.clients().is_live(home) {
+        // Clean up after a dead client, if there was one.
         abort_client(home, mounter)?;
         // Other users of the machine must not reach the other volumes on the share.
         let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
@@ -182,6 +192,7 @@ fn connect(
         .connect(share, secret, home, cgroup_parent)
 }
 
+/// Opens the volume's directory in the share's `root`. A symlink is refused.
 fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, Cause> {
     let flags = flags | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = Path::new(&share.path).join(&share.directory);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
+use k8s_openapi::api::core::v1::{
+    ClusterTrustBundleProjection, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource,
+    Volume, VolumeProjection,
+};
 
 use crate::error::Cause;
 use crate::needs::{Objects, Source, token_request};
@@ -46,9 +49,13 @@ fn collect_within_limit(
     files: impl Iterator<Item = Result<(String, File), Cause>>,
 ) -> Result<Files, Cause> {
     let mut size = Size::default();
-    files
-        .map(|entry| entry.and_then(|(path, file)| size.add(&file).map(|()| (path, file))))
-        .collect()
+    let mut collected = Files::new();
+    for entry in files {
+        let (path, file) = entry?;
+        size.add(&file)?;
+        collected.insert(path, file);
+    }
+    Ok(collected)
 }
 
 /// Returns the volume's files, or `None` for a volume of another type.
@@ -62,23 +69,23 @@ pub fn files(
     facts: &Facts,
 ) -> Option<Result<Files, Cause>> {
     if let Some(source) = &volume.config_map {
-        let mode = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
+        let defaults = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
         return Some(config_map(
             &source.name,
             source.items.as_deref(),
             source.optional,
-            mode,
+            defaults,
             objects,
         ));
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let mode = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
+        let defaults = ModeAndOwner::DEFAULT.with(source.default_mode, source.default_user);
         return Some(secret(
             name,
             source.items.as_deref(),
             source.optional,
-            mode,
+            defaults,
             objects,
         ));
     }
@@ -90,45 +97,71 @@ pub fn files(
             facts,
         ));
     }
-    let projected = volume.projected.as_ref()?;
-    let mode = ModeAndOwner::DEFAULT.with(projected.default_mode, projected.default_user);
-    let mut all = Files::new();
+    let source = volume.projected.as_ref()?;
+    Some(projected(source, pod, objects, facts))
+}
+
+/// Merges the files of all sources of a projected volume.
+fn projected(
+    volume: &ProjectedVolumeSource,
+    pod: &Pod,
+    objects: &Objects,
+    facts: &Facts,
+) -> Result<Files, Cause> {
+    let defaults = ModeAndOwner::DEFAULT.with(volume.default_mode, volume.default_user);
+    let mut merged = Files::new();
     let mut size = Size::default();
-    for source in projected.sources.iter().flatten() {
-        let part = if let Some(s) = &source.config_map {
-            config_map(&s.name, s.items.as_deref(), s.optional, mode, objects)
-        } else if let Some(s) = &source.secret {
-            secret(&s.name, s.items.as_deref(), s.optional, mode, objects)
-        } else if let Some(s) = &source.downward_api {
-            downward_api(s.items.as_deref(), mode, pod, facts)
-        } else if let Some(s) = &source.service_account_token {
-            token(s, mode, pod, objects)
-        } else if let Some(s) = &source.cluster_trust_bundle {
-            let ModeAndOwner { mode, user } = mode.with(None, s.user);
-            let text = objects.check_fetched(&Source::TrustBundles).and_then(|()| {
-                trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field)
-            });
-            let file = text.map(|text| File {
-                content: text.into_bytes(),
-                mode,
-                user,
-            });
-            file.and_then(|file| Ok(Files::from([(relative_path(&s.path)?, file)])))
-        } else if source.pod_certificate.is_some() {
-            Err(Cause::Unsupported("podCertificate projection".into()))
-        } else {
-            Ok(Files::new())
-        };
-        let count = |part: Files| {
-            let counted = part.values().try_for_each(|file| size.add(file));
-            counted.map(|()| part)
-        };
-        match part.and_then(count) {
-            Ok(part) => all.extend(part),
-            Err(cause) => return Some(Err(cause)),
+    for projection in volume.sources.iter().flatten() {
+        let part = projection_files(projection, defaults, pod, objects, facts)?;
+        for file in part.values() {
+            size.add(file)?;
         }
+        merged.extend(part);
     }
-    Some(Ok(all))
+    Ok(merged)
+}
+
+/// Returns the files of one source of a projected volume.
+fn projection_files(
+    projection: &VolumeProjection,
+    defaults: ModeAndOwner,
+    pod: &Pod,
+    objects: &Objects,
+    facts: &Facts,
+) -> Result<Files, Cause> {
+    if let Some(source) = &projection.config_map {
+        let items = source.items.as_deref();
+        config_map(&source.name, items, source.optional, defaults, objects)
+    } else if let Some(source) = &projection.secret {
+        let items = source.items.as_deref();
+        secret(&source.name, items, source.optional, defaults, objects)
+    } else if let Some(source) = &projection.downward_api {
+        downward_api(source.items.as_deref(), defaults, pod, facts)
+    } else if let Some(source) = &projection.service_account_token {
+        token(source, defaults, pod, objects)
+    } else if let Some(source) = &projection.cluster_trust_bundle {
+        cluster_trust_bundle(source, defaults, objects)
+    } else if projection.pod_certificate.is_some() {
+        Err(Cause::Unsupported("podCertificate projection".into()))
+    } else {
+        Ok(Files::new())
+    }
+}
+
+fn cluster_trust_bundle(
+    source: &ClusterTrustBundleProjection,
+    defaults: ModeAndOwner,
+    objects: &Objects,
+) -> Result<Files, Cause> {
+    objects.check_fetched(&Source::TrustBundles)?;
+    let pem = trust_bundle::certificates(source, &objects.trust_bundles).map_err(Cause::Field)?;
+    let ModeAndOwner { mode, user } = defaults.with(None, source.user);
+    let file = File {
+        content: pem.into_bytes(),
+        mode,
+        user,
+    };
+    Ok(Files::from([(relative_path(&source.path)?, file)]))
 }
 
 /// The permissions and the owner of a file.
@@ -160,7 +193,7 @@ fn config_map(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: ModeAndOwner,
+    defaults: ModeAndOwner,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -181,14 +214,14 @@ fn config_map(
             .flatten()
             .map(|(k, v)| (k.as_str(), v.0.as_slice())),
     );
-    select_items(&data, items, optional, mode, Cause::NoConfigKey)
+    select_items(&data, items, optional, defaults, Cause::NoConfigKey)
 }
 
 fn secret(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: ModeAndOwner,
+    defaults: ModeAndOwner,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -202,7 +235,7 @@ fn secret(
         .flatten()
         .map(|(k, v)| (k.as_str(), v.0.as_slice()))
         .collect();
-    select_items(&data, items, optional, mode, Cause::NoSecretKey)
+    select_items(&data, items, optional, defaults, Cause::NoSecretKey)
 }
 
 fn absent(kind: &'static str, name: &str, optional: bool) -> Result<Files, Cause> {
@@ -220,7 +253,7 @@ fn select_items(
     data: &BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
-    mode: ModeAndOwner,
+    defaults: ModeAndOwner,
     missing: fn(String) -> Cause,
 ) -> Result<Files, Cause> {
     let file = |content: &[u8], ModeAndOwner { mode, user }| File {
@@ -231,14 +264,14 @@ fn select_items(
     match items {
         None | Some([]) => collect_within_limit(
             data.iter()
-                .map(|(key, content)| Ok(((*key).to_owned(), file(content, mode)))),
+                .map(|(key, content)| Ok(((*key).to_owned(), file(content, defaults)))),
         ),
         Some(items) => {
             collect_within_limit(items.iter().filter_map(
                 |item| match data.get(item.key.as_str()) {
                     Some(content) => {
-                        let mode = mode.with(item.mode, item.user);
-                        Some(relative_path(&item.path).map(|path| (path, file(content, mode))))
+                        let settings = defaults.with(item.mode, item.user);
+                        Some(relative_path(&item.path).map(|path| (path, file(content, settings))))
                     }
                     None if optional => None,
                     None => Some(Err(missing(item.key.clone()))),
@@ -250,7 +283,7 @@ fn select_items(
 
 fn downward_api(
     items: Option<&[DownwardAPIVolumeFile]>,
-    mode: ModeAndOwner,
+    defaults: ModeAndOwner,
     pod: &Pod,
     facts: &Facts,
 ) -> Result<Files, Cause> {
@@ -260,7 +293,7 @@ fn downward_api(
             (None, Some(resource)) => downward::resource(pod, None, resource, facts),
             (None, None) => Err(DownwardError::NoReference),
         };
-        let ModeAndOwner { mode, user } = mode.with(item.mode, item.user);
+        let ModeAndOwner { mode, user } = defaults.with(item.mode, item.user);
         Ok((
             relative_path(&item.path)?,
             File {
@@ -274,7 +307,7 @@ fn downward_api(
 
 fn token(
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
-    mode: ModeAndOwner,
+    defaults: ModeAndOwner,
     pod: &Pod,
     objects: &Objects,
 ) -> Result<Files, Cause> {
@@ -283,7 +316,7 @@ fn token(
         Some(Err(why)) => return Err(Cause::Token(why.to_string())),
         None => return Err(Cause::Token("it was not requested".to_owned())),
     };
-    let ModeAndOwner { mode, user } = mode.with(None, source.user);
+    let ModeAndOwner { mode, user } = defaults.with(None, source.user);
     let user = user.or_else(|| common_user(pod));
     Ok(Files::from([(
         relative_path(&source.path)?,
@@ -327,10 +360,11 @@ fn common_user(pod: &Pod) -> Option<u32> {
             .and_then(|context| context.run_as_user)
             .or(pod_user)
     });
-    let first = users.next()??;
-    users
-        .all(|user| user == Some(first))
-        .then(|| first.try_into().ok())?
+    let first = users.next().flatten()?;
+    if users.any(|user| user != Some(first)) {
+        return None;
+    }
+    u32::try_from(first).ok()
 }
 
 /// Normalizes a relative path, and rejects one that could escape the volume.
@@ -439,10 +473,9 @@ mod tests {
 
     #[test]
     fn a_token_has_mode_0600_if_the_pod_has_one_user_or_an_fs_group() {
-        let source = Default::default();
         let source = k8s_openapi::api::core::v1::ServiceAccountTokenProjection {
             path: "t".into(),
-            ..source
+            ..Default::default()
         };
         let mut objects = Objects::default();
         objects

@@ -92,10 +92,9 @@ fn quoted(value: &str) -> String {
     let mut text = String::from('"');
     for character in value.chars() {
         let code = u32::from(character);
-        // These characters have a short escape, at the same index in the second string.
-        if let Some(index) = "\x07\x08\t\n\x0b\x0c\r\"\\".find(character) {
+        if let Some(letter) = short_escape(character) {
             text.push('\\');
-            text.push_str(&"abtnvfr\"\\"[index..=index]);
+            text.push(letter);
         } else if is_printable(character) {
             text.push(character);
         } else {
@@ -110,6 +109,21 @@ fn quoted(value: &str) -> String {
     text
 }
 
+/// The character that follows the backslash, if Go has a short escape for `character`.
+fn short_escape(character: char) -> Option<char> {
+    match character {
+        '\x07' => Some('a'),
+        '\x08' => Some('b'),
+        '\t' => Some('t'),
+        '\n' => Some('n'),
+        '\x0b' => Some('v'),
+        '\x0c' => Some('f'),
+        '\r' => Some('r'),
+        '"' | '\\' => Some(character),
+        _ => None,
+    }
+}
+
 /// Whether this is a letter, mark, number, punctuation, symbol or the ASCII space.
 fn is_printable(character: char) -> bool {
     static PRINTABLE: LazyLock<Regex> =
@@ -119,6 +133,10 @@ fn is_printable(character: char) -> bool {
 
 /// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. It
 /// is `None` for a volume, which belongs to no container.
+///
+/// A limit comes from the container, else from the pod, else from the node's allocatable amount. A
+/// missing request, or a missing limit of huge pages, is 0. The amount is divided by the divisor
+/// and rounded up: a CPU limit of `250m` gives `250` with the divisor `1m`, and `1` without one.
 ///
 /// # Errors
 /// The container does not exist, or the resource is not supported.
@@ -145,6 +163,7 @@ pub fn resource(
         .find(|c| c.name == name)
         .ok_or_else(|| DownwardError::Container(name.to_owned()))?;
     let unsupported = || DownwardError::Resource(selector.resource.clone());
+    // For `limits.cpu`, `kind` is `limits` and `resource` is `cpu`.
     let (kind, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let divisor = match selector.divisor.as_ref().map(|d| d.0.as_str()) {
         None | Some("" | "0") => "1",
@@ -160,6 +179,7 @@ pub fn resource(
     let found = amount(container.resources.as_ref(), kind, resource)
         .filter(is_set)
         .or_else(|| amount(pod_resources, kind, resource).filter(is_set));
+    // CPU is counted in millicores, and everything else in bytes.
     let amount_or = |fallback: i64| {
         found.as_ref().map_or(fallback, |q| {
             if resource == "cpu" {

@@ -1,6 +1,6 @@
 //! hostPath volumes: checks or creates the path according to the volume's `type`.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder, FileType, OpenOptions};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,8 @@ pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
         expected,
     };
     let metadata = fs::metadata(&path).ok();
+    let file_type = metadata.as_ref().map(fs::Metadata::file_type);
+    let is = |has_type: fn(&FileType) -> bool| file_type.as_ref().is_some_and(has_type);
     match kind {
         // An empty type has no check, but container runtimes create a missing path as a directory.
         "" | "DirectoryOrCreate" if metadata.is_none() => {
@@ -28,27 +30,19 @@ pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
         }
         "" => {}
         "FileOrCreate" if metadata.is_none() => create_file(&path)?,
-        "DirectoryOrCreate" | "Directory" if !metadata.as_ref().is_some_and(|m| m.is_dir()) => {
+        "DirectoryOrCreate" | "Directory" if !is(FileType::is_dir) => {
             return Err(wrong_type("a directory"));
         }
-        "FileOrCreate" | "File" if !metadata.as_ref().is_some_and(|m| m.is_file()) => {
+        "FileOrCreate" | "File" if !is(FileType::is_file) => {
             return Err(wrong_type("a file"));
         }
-        "Socket" if !metadata.as_ref().is_some_and(|m| m.file_type().is_socket()) => {
+        "Socket" if !is(FileType::is_socket) => {
             return Err(wrong_type("a socket file"));
         }
-        "CharDevice"
-            if !metadata
-                .as_ref()
-                .is_some_and(|m| m.file_type().is_char_device()) =>
-        {
+        "CharDevice" if !is(FileType::is_char_device) => {
             return Err(wrong_type("a character device"));
         }
-        "BlockDevice"
-            if !metadata
-                .as_ref()
-                .is_some_and(|m| m.file_type().is_block_device()) =>
-        {
+        "BlockDevice" if !is(FileType::is_block_device) => {
             return Err(wrong_type("a block device"));
         }
         _ => {}

@@ -19,12 +19,8 @@ const DIRECTORY: &str = "volumes/kubernetes.io~image";
 /// the image that was mounted first.
 pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<PathBuf> {
     let target = pod_dir.join(DIRECTORY).join(volume);
-    // `below` lists the mount points at or below a path.
-    mounter
-        .below(&target)
-        .ok()?
-        .contains(&target)
-        .then_some(target)
+    let mount_points = mounter.below(&target).ok()?;
+    mount_points.contains(&target).then_some(target)
 }
 
 /// Mounts `layers`, which are listed topmost first, and returns the mount point.
@@ -55,27 +51,35 @@ pub fn mount(
     // Mount options must fit in one memory page, so the layers are named by file descriptor, not by
     // path.
     let open = |layer: &PathBuf| File::open(layer).map_err(io("open", layer));
-    let lower: Vec<File> = lower.into_iter().map(open).collect::<Result<_, _>>()?;
-    let names = lower
+    let opened: Vec<File> = lower.into_iter().map(open).collect::<Result<_, _>>()?;
+    let fd_paths = opened
         .iter()
-        .map(|layer| format!("/proc/self/fd/{}", layer.as_raw_fd()));
+        .map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
     let overlay = FileSystem {
         kind: "overlay",
         source: "overlay".into(),
         flags: MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
-        options: format!("lowerdir={}", Vec::from_iter(names).join(":")),
+        options: format!("lowerdir={}", Vec::from_iter(fd_paths).join(":")),
     };
-    (mounter.file_system(&overlay, &target)).map_err(io("mount an image on", &target))?;
+    mounter
+        .file_system(&overlay, &target)
+        .map_err(io("mount an image on", &target))?;
     Ok(target)
 }
 
 /// The layers that the pod's image volumes use.
 pub fn layers(pod_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(pod_dir.join(DIRECTORY)).into_iter().flatten();
-    // Every entry that can be read as a file is a list of layers. The other entries are
-    // directories.
-    let lists = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
-    (lists.flat_map(|list| Vec::from_iter(list.lines().map(PathBuf::from)))).collect()
+    let Ok(entries) = fs::read_dir(pod_dir.join(DIRECTORY)) else {
+        return Vec::new();
+    };
+    let mut all_layers = Vec::new();
+    for entry in entries.flatten() {
+        // Every entry that can be read as a file is a list of layers. The others are directories.
+        if let Ok(list) = fs::read_to_string(entry.path()) {
+            all_layers.extend(list.lines().map(PathBuf::from));
+        }
+    }
+    all_layers
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub const DIRECTORY: &str = "volumes";
 const MARKER: &str = ".local-path";
 /// Holds the retired directories, so that a long deletion can resume after a reboot.
 const RETIRED: &str = ".going";
+const MAX_RENAME_RETRIES: usize = 8;
 
 /// A volume's directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -110,8 +111,9 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = volume_path(root, name)?;
     match fs::symlink_metadata(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
-        found => found?,
-    };
+        Err(error) => return Err(error),
+        Ok(_) => {}
+    }
     let retired_dir = root.join(RETIRED);
     let attempt = || {
         create(&retired_dir)
@@ -121,12 +123,15 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
     let has_lost_race = |result: &io::Result<()>| {
         result
             .as_ref()
-            .is_err_and(|result| result.kind() == io::ErrorKind::NotFound)
+            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    let moved = (0..8)
-        .map(|_| attempt())
-        .find(|result| !has_lost_race(result))
-        .unwrap_or_else(attempt);
+    let mut moved = attempt();
+    for _ in 0..MAX_RENAME_RETRIES {
+        if !has_lost_race(&moved) {
+            break;
+        }
+        moved = attempt();
+    }
     match moved.as_ref().map_err(io::Error::kind) {
         // The disk is too full for a rename. Delete the directory in place, which frees space.
         Err(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => delete(&path)?,

@@ -86,8 +86,8 @@ pub fn source(
         })
     };
     let Some(Claimed {
-        claim: found,
-        volume: bound,
+        claim: pvc,
+        volume: pv,
     }) = objects.claims.get(name)
     else {
         return refused(format!(
@@ -95,7 +95,7 @@ pub fn source(
         ));
     };
     let is_owner = || {
-        let mut owners = found.metadata.owner_references.iter().flatten();
+        let mut owners = pvc.metadata.owner_references.iter().flatten();
         owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
     };
     if volume.ephemeral.is_some() && !is_owner() {
@@ -104,19 +104,19 @@ pub fn source(
             "PVC {claim} was not created for pod {namespace}/{pod} (pod is not owner)"
         ));
     }
-    if found.metadata.deletion_timestamp.is_some() {
+    if pvc.metadata.deletion_timestamp.is_some() {
         return refused("PVC is being deleted".to_owned());
     }
-    let phase = found
+    let phase = pvc
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    let Some(bound) = bound.as_ref().filter(|_| phase == Some("Bound")) else {
+    let (Some(pv), Some("Bound")) = (pv, phase) else {
         return refused("PVC is not bound".to_owned());
     };
-    let spec = bound.spec.clone().unwrap_or_default();
+    let spec = pv.spec.clone().unwrap_or_default();
     let bound_uid = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_ref());
-    if bound_uid != found.metadata.uid.as_ref() {
+    if bound_uid != pvc.metadata.uid.as_ref() {
         return refused("failed to fetch PV: the volume is bound to another claim".to_owned());
     }
     let mode = spec.volume_mode.as_deref().unwrap_or("Filesystem");
@@ -131,7 +131,7 @@ pub fn source(
             volume.name
         ));
     }
-    Ok((spec, bound.metadata.name().to_owned()))
+    Ok((spec, pv.metadata.name().to_owned()))
 }
 
 /// Whether any container lists the volume in `volumeDevices`, and whether any lists it in

@@ -34,7 +34,8 @@ pub(super) struct Shares {
 
 impl Shares {
     fn live(&mut self, home: &Path) -> Option<&mut ShareState> {
-        let state = self.states.get_mut(&self.homes.get(home)?.0);
+        let (id, _) = self.homes.get(home)?;
+        let state = self.states.get_mut(id);
         state.filter(|state| **state == ShareState::Live)
     }
 

@@ -13,6 +13,7 @@ pub(super) const STATD: Program = (100_024, 1);
 pub(super) const LOCK_MANAGER: Program = (100_021, 4);
 pub(super) const PORT_MAPPER_PORT: u16 = 111;
 const PORT_MAPPER: Program = (100_000, 2);
+const NULL: u32 = 0;
 const GETPORT: u32 = 3;
 const TCP: u32 = 6;
 const LAST_FRAGMENT: u32 = 1 << 31;
@@ -22,8 +23,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls the NULL procedure. Any reply counts as success, even one that rejects this version.
 pub(super) fn ping(address: SocketAddr, program: Program, timeout: Duration) -> io::Result<()> {
-    // Procedure 0 is NULL. Three words of the reply show that the peer speaks RPC.
-    call::<3>(address, program, 0, &[], timeout).map(drop)
+    // Three words of the reply show that the peer speaks RPC.
+    call::<3>(address, program, NULL, &[], timeout).map(drop)
 }
 
 /// Whether the program is registered with this port mapper and responds. Both are checked, because
@@ -92,8 +93,10 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that answers one call of `length` bytes with `reply`. A NULL call has 40
-    /// bytes, and a GETPORT call has 56.
+    const NULL_CALL_BYTES: usize = 40;
+    const GETPORT_CALL_BYTES: usize = 56;
+
+    /// Starts a server that answers one call of `length` bytes with `reply`.
     fn server(length: usize, reply: Vec<u32>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -111,10 +114,13 @@ mod tests {
 
     #[test]
     fn a_program_runs_if_it_is_registered_and_responds() {
-        let running = server(40, vec![0, TRANSACTION_ID, REPLY]).port();
-        let not_rpc = server(40, vec![0, 7, 7]).port();
+        let running = server(NULL_CALL_BYTES, vec![0, TRANSACTION_ID, REPLY]).port();
+        let not_rpc = server(NULL_CALL_BYTES, vec![0, 7, 7]).port();
         for (port, expected) in [(running, true), (not_rpc, false), (0, false)] {
-            let port_mapper = server(56, vec![0, TRANSACTION_ID, REPLY, 0, 0, 0, 0, port.into()]);
+            let port_mapper = server(
+                GETPORT_CALL_BYTES,
+                vec![0, TRANSACTION_ID, REPLY, 0, 0, 0, 0, port.into()],
+            );
             assert_eq!(is_running(port_mapper, STATD), expected, "{port}");
         }
     }

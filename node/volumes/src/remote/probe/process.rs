@@ -61,12 +61,12 @@ pub fn main(arguments: &[OsString]) -> io::Result<()> {
 
 fn read(volume: &Path, places: &[OsString]) -> ProbeReport {
     let errno_of = |error: io::Error| error.raw_os_error().unwrap_or(nix::libc::ENOTDIR);
-    let (places, _) = places.as_chunks::<2>();
+    let (pairs, _) = places.as_chunks::<2>();
     ProbeReport {
         volume: access(open(volume, PATH_ONLY, Mode::empty())),
         space: space::of(volume).map_err(errno_of),
         places: Vec::from_iter(
-            places
+            pairs
                 .iter()
                 .map(|[root, path]| access(open_inside(root.as_ref(), path.as_ref()))),
         ),
@@ -82,7 +82,7 @@ fn open_inside(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
 
 fn access(opened: Result<OwnedFd, Errno>) -> Access {
     let mut device = None;
-    let result = match opened {
+    let on_nfs = match opened {
         Ok(file) => query_server(&file, &mut device),
         Err(errno @ (Errno::STALE | Errno::NOTCONN | Errno::SHUTDOWN)) => Err(errno),
         // Other errors say nothing about the mount: the container may have exited, or changed its
@@ -91,11 +91,11 @@ fn access(opened: Result<OwnedFd, Errno>) -> Access {
     };
     // `EACCES` is not a failure: a `root_squash` export may deny access to the node's root user,
     // and still allow it to a container's user.
-    let error = result.err().filter(|errno| *errno != Errno::ACCESS);
+    let error = on_nfs.err().filter(|errno| *errno != Errno::ACCESS);
     Access {
         device,
         error: error.map(Errno::raw_os_error),
-        is_nfs: result == Ok(true),
+        is_nfs: on_nfs.unwrap_or(false),
     }
 }
 

@@ -26,11 +26,10 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--xlator-option=*-write-behind.flush-behind=off",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
-    // A pod is *fenced* when its node can no longer renew its Lease: the pod's FUSE client is
-    // killed and the client's connections are reset, so that no write arrives after another node
-    // has taken over the volume. A connection that the client has already closed cannot be reset,
-    // so the kernel must give up on that connection's unsent data within a few seconds. The timeout
-    // also limits how long a mount waits for a dead brick (a Gluster storage server).
+    // When a node loses its Lease, it kills the FUSE client and resets its connections, so that no
+    // write arrives after another node has taken over the volume. A connection that is already
+    // closed cannot be reset, so this timeout makes the kernel drop its unsent data. It also limits
+    // how long a mount waits for a dead storage server.
     if !options(share).any(|option| option.contains("tcp-user-timeout")) {
         arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
     }
@@ -71,7 +70,7 @@ pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand,
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
     };
-    let value = |key: &'static str, is_valid: fn(&str) -> bool| {
+    let credential = |key: &'static str, is_valid: fn(&str) -> bool| {
         let value = secret.get(key).map(|value| value.trim());
         value
             .filter(|value| is_valid(value))
@@ -93,13 +92,13 @@ pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand,
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
     arguments.extend([
-        format!("--id={}", value("userID", is_name)?),
+        format!("--id={}", credential("userID", is_name)?),
         format!("--mon-host={}", monitors.join(",")),
         format!("--client-mountpoint={}", share.path),
     ]);
     arguments.extend(options(share));
     // The key goes into the environment, since every user of the machine can read a command line.
-    let key = format!("--key={}", value("userKey", is_base64)?);
+    let key = format!("--key={}", credential("userKey", is_base64)?);
     Ok(ClientCommand {
         program: "ceph-fuse",
         arguments,

@@ -5,7 +5,7 @@
 //! A client keeps its mount point in a local directory, which is called the client's *home*.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use caravel_api::csi::digest;
@@ -19,9 +19,10 @@ use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::Mounter;
 
 /// The path, relative to the kubelet's directory, that holds the clients' homes as
-/// `<queue>/<volume>`. There is one queue for each share and kind of change. A queue runs at most
-/// `CLIENTS_PER_QUEUE` clients at a time.
+/// `<queue>/<volume>`. The changes of one kind on one share form a queue.
 const QUEUES: &str = "plugins/caravel.io~shared-fs";
+/// The most changes of one queue that run at a time. [`deadline::poll`] applies this limit to the
+/// homes that have the same parent directory.
 const CLIENTS_PER_QUEUE: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
@@ -44,56 +45,69 @@ pub fn poll(
 ) -> Result<(), Cause> {
     let queue = digest(&[&format!("{change:?} {:?}", share.servers), &share.path]);
     let home = kubelet_dir.join(QUEUES).join(queue).join(&share.directory);
+    let operation_path = home.clone();
+    let connect_and_change = move || {
+        let root = connect(&share, &secret, &home, &cgroup_parent, &*mounter);
+        let change_result = root.and_then(|root| match change {
+            Change::Create => create_directory(&root, &share),
+            Change::Delete => delete_directory(&root, &share),
+        });
+        // Stop the client even if the change has failed, and abort it if it does not stop.
+        let stop_result = stop_client(&home, &*mounter);
+        if stop_result.is_err() {
+            abort_client(&home, &*mounter)?;
+        }
+        change_result?;
+        stop_result
+    };
     deadline::poll(
         Operation::ShareDirectory,
-        &home.clone(),
+        &operation_path,
         CLIENTS_PER_QUEUE,
-        move || {
-            let root = connect(&share, &secret, &home, &cgroup_parent, &*mounter);
-            let changed = root.and_then(|root| apply(change, &root, &share));
-            let removed = stop_client(&home, &*mounter);
-            if removed.is_err() {
-                abort_client(&home, &*mounter)?;
-            }
-            changed.and(removed)
-        },
+        connect_and_change,
     )
 }
 
 /// Stops the clients that a previous run of the daemon left behind. Nothing is lost, since the
 /// provisioner repeats its requests.
 pub fn clean_up(kubelet_dir: &Path, mounter: &Arc<dyn Mounter>) {
-    let entries = |path| {
-        fs::read_dir(path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-    };
-    for home in entries(kubelet_dir.join(QUEUES)).flat_map(entries) {
-        let mounter = mounter.clone();
-        drop(deadline::detached(
-            Operation::ShareDirectory,
-            &home.clone(),
-            move || abort_client(&home, &*mounter),
-        ));
+    for queue in children(kubelet_dir.join(QUEUES)) {
+        for home in children(queue) {
+            let (operation_path, mounter) = (home.clone(), mounter.clone());
+            let abort = move || abort_client(&home, &*mounter);
+            let completion = deadline::detached(Operation::ShareDirectory, &operation_path, abort);
+            // Do not wait for the result. The abort continues on its own thread.
+            drop(completion);
+        }
     }
 }
 
-fn apply(change: Change, root: &File, share: &Share) -> Result<(), Cause> {
-    let path = Path::new(&share.path).join(&share.directory);
-    if matches!(change, Change::Delete) {
-        return caravel_tree::remove_at(root, share.directory.as_ref())
-            .map_err(failed("delete", &path));
-    }
+/// Lists the paths in a directory. Errors are ignored.
+fn children(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    entries.filter_map(Result::ok).map(|entry| entry.path())
+}
+
+/// Creates the volume's directory. `root` is the open root directory of the share.
+fn create_directory(root: &File, share: &Share) -> Result<(), Cause> {
+    let create_error = |errno: Errno| failed("create", &remote_path(share))(errno.into());
     // Make the directory world-writable, like a local-path volume, because a container may run as
     // any user.
     let mode = Mode::from_raw_mode(0o777);
-    let created = match mkdirat(root, &share.directory, mode) {
-        Ok(()) | Err(Errno::EXIST) => fchmod(open_directory(root, share, OFlags::RDONLY)?, mode),
-        failure => failure,
-    };
-    created
-        .and_then(|()| fsync(root))
-        .map_err(|errno| failed("create", &path)(errno.into()))
+    match mkdirat(root, &share.directory, mode) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(errno) => return Err(create_error(errno)),
+    }
+    fchmod(open_directory(root, share, OFlags::RDONLY)?, mode).map_err(create_error)?;
+    fsync(root).map_err(create_error)
+}
+
+fn delete_directory(root: &File, share: &Share) -> Result<(), Cause> {
+    let removed = caravel_tree::remove_at(root, share.directory.as_ref());
+    removed.map_err(failed("delete", &remote_path(share)))
+}
+
+/// The path of the volume's directory on the share's server, for error messages.
+fn remote_path(share: &Share) -> PathBuf {
+    Path::new(&share.path).join(&share.directory)
 }

@@ -25,11 +25,15 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shell script that starts a client. The shell first waits for a line on stdin, which the
-/// daemon sends after moving the shell into the client's cgroup. The shell's stdout is the locked
-/// PID file, which the client inherits as descriptor 9. The script records the client's PID even if
-/// the daemon dies, and leaves the client for init to reap. It exits with 127 if the program is
-/// missing.
+/// The shell script that starts a client. `$0` is the client's program. The shell's stdout is the
+/// locked PID file, and its stderr is the log.
+///
+/// 1. `read` waits until the daemon has moved the shell into the client's cgroup.
+/// 2. `command -v` checks that the program exists. Otherwise the script exits with 127.
+/// 3. The client starts in the background. It keeps the locked PID file open as descriptor 9, and
+///    writes its output to the log.
+/// 4. `echo $!` records the client's PID, even if the daemon has died. The shell then exits, and
+///    leaves the client for init to reap.
 const LAUNCHER: &str =
     r#"read -r go || exit; command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
 
@@ -50,15 +54,21 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     if matches!(report, Ok(Some(ProbeReport { space: Ok(_), .. }))) && is_mounted() {
         return Ok(());
     }
+    // The mount has failed. Kill the client, and take the reason from its log.
     let is_in_time = Instant::now() < deadline;
     abort(home).map_err(failed("abort", home))?;
     let log = fs::read(home.join(LOG_FILE)).unwrap_or_default();
     // After a timeout, the log's last line is not used as the reason.
-    let reason = cause(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
+    let reason = if is_in_time {
+        cause(&String::from_utf8_lossy(&log))
+    } else {
+        None
+    };
     let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
     Err(Cause::Client { program, reason })
 }
 
+/// Runs [`LAUNCHER`], and returns the exit status of the shell. The client keeps running.
 fn launch(
     client: &ClientCommand,
     home: &Path,
@@ -88,6 +98,7 @@ fn launch(
     if let Err(error) = cgroup::confine(shell.id(), home, cgroup_parent) {
         tracing::warn!(%error, "a volume's client shares the daemon's cgroup or OOM score");
     }
+    // This line ends the `read` in the script, so that the client starts.
     if let Some(mut input) = shell.stdin.take() {
         // A failure shows in the shell's exit status.
         let _ = input.write_all(b"\n");
@@ -96,7 +107,8 @@ fn launch(
 }
 
 /// Extracts the reason for a failure from the client's log. The timestamp and source location are
-/// dropped, because they would keep repeated Events from being aggregated.
+/// dropped, because they would keep repeated Events from being aggregated. For
+/// example, `[12:00] E [a.c:1] no such volume` gives `no such volume`.
 pub(super) fn cause(log: &str) -> Option<String> {
     // Both clients print general advice after the line that rejects an option.
     let log = log.split("\nTry ").next()?;
@@ -106,7 +118,8 @@ pub(super) fn cause(log: &str) -> Option<String> {
     Some(message.trim().chars().take(300).collect())
 }
 
-/// Whether the client is running. Returns true if that cannot be determined.
+/// Whether the client is running, which its lock on the PID file shows. Returns true if that cannot
+/// be determined.
 pub(super) fn is_running(home: &Path) -> bool {
     match File::open(home.join(PID_FILE)) {
         Ok(file) => file.try_lock_shared().is_err(),
@@ -136,7 +149,9 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
     };
     // A client that is just starting may not have its PID recorded yet.
     poll_until(deadline, || !is_running(home) || read_pid().is_some());
-    if let Some(pid) = read_pid().filter(|_| is_running(home)) {
+    if let Some(pid) = read_pid()
+        && is_running(home)
+    {
         reset::kill(pid)?;
     }
     if poll_until(deadline, || !is_running(home)) {

@@ -24,6 +24,7 @@ use crate::wait::poll_until;
 pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
     std::fs::create_dir(root).map_err(failed("create", root))?;
     let source = NFSVolumeSource {
+        // An NFS share has exactly one server.
         server: share.servers.concat(),
         path: share.path.clone(),
         read_only: None,
@@ -48,14 +49,23 @@ pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
 /// Flushes pending writes, as a separate step before the unmount. If the flush hangs, the mount is
 /// still in the mount table, where an abort or a restarted daemon can find it.
 pub(super) fn flush(root: &Path) -> io::Result<()> {
-    if server(root)?.is_none() || remount_read_only(root).status()?.success() {
+    let is_mounted = server(root)?.is_some();
+    if !is_mounted {
         return Ok(());
     }
-    Err(io::ErrorKind::ResourceBusy.into())
+    if remount_read_only(root).status()?.success() {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::ResourceBusy.into())
+    }
 }
 
-/// Discards the dirty pages by flushing them while forcing every NFS request to fail, and then
-/// resets the TCP connection. Other mounts of the same server reconnect.
+/// Discards the mount's pending writes, in two steps:
+///
+/// 1. A read-only remount starts to flush the dirty pages. Meanwhile, repeated forced unmounts make
+///    every NFS request fail, so the kernel drops the pages. The remount then succeeds.
+/// 2. `ss -K` resets the TCP connection, which discards the data that is queued in the socket.
+///    Other mounts of the same server reconnect.
 pub(super) fn abort(root: &Path) -> io::Result<()> {
     let Some(server) = server(root)? else {
         return Ok(());
@@ -74,16 +84,27 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
         }
         status.is_some_and(|status| status.success())
     });
-    // Succeed if there is no connection, or if `ss -K` lists one. `ss -K` resets connections and
-    // lists them, but silently skips those that it cannot reset.
-    let is_reset = !lists_connections(server, "-Htn")? || lists_connections(server, "-HtnK")?;
+    let is_reset = reset_connections(server)?;
     if is_clean && is_reset {
         return Ok(());
     }
     Err(io::Error::other("the NFS client may have writes left"))
 }
 
-fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
+/// Resets the TCP connections to `server`. Returns false if there are some and none was reset.
+fn reset_connections(server: SocketAddr) -> io::Result<bool> {
+    const LIST_TCP: &str = "-Htn";
+    // With `-K`, `ss` lists the connections that it has reset, and silently skips the others.
+    const RESET_TCP: &str = "-HtnK";
+    let has_connections = run_ss(server, LIST_TCP)?;
+    if !has_connections {
+        return Ok(true);
+    }
+    run_ss(server, RESET_TCP)
+}
+
+/// Runs `ss` with `options`, and returns whether it prints any connection to `server`.
+fn run_ss(server: SocketAddr, options: &str) -> io::Result<bool> {
     let output = Command::new("ss")
         .args([options, "dst", &server.to_string()])
         .output()?;
@@ -98,9 +119,11 @@ fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
 /// something to flush. It runs in a child process because it can block indefinitely.
 fn remount_read_only(root: &Path) -> Command {
     let mut command = Command::new("mount");
+    // `-i` skips the helper `mount.nfs`, and `-c` keeps `mount` from resolving the path.
     command
         .args(["-i", "-c", "-o", "remount,ro", "none"])
         .arg(root);
+    // The variable selects the classic `mount` system call instead of the newer mount API.
     command
         .env("LIBMOUNT_FORCE_MOUNT2", "always")
         .stderr(Stdio::null());

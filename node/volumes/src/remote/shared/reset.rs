@@ -1,4 +1,5 @@
-//! Kills a process and resets its TCP connections. After a plain kill, the kernel would go on sending what the process had queued.
+//! Kills a process and resets its TCP connections. After a plain kill, the kernel would go on
+//! sending what the process had queued.
 #![allow(unsafe_code)]
 
 use std::fs;
@@ -19,6 +20,7 @@ pub(super) fn kill(pid: i32) -> io::Result<()> {
     let reset = reset_on_close(pid);
     let killed = send(Signal::SIGKILL).map_err(io::Error::from);
     match reset.and(killed) {
+        // The process has already exited.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENOENT)) => Ok(()),
         result => result,
     }

@@ -29,9 +29,9 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     let mounter = Arc::new(FakeMounter::with_shares(backing.path().into()));
     let data = backing.path().join("pvc-1");
     let target = target(node.path(), "pv");
-    let mount = || mount(&share(), &Secret::new(), &target, "", &*mounter);
+    let mount_volume = || mount(&share(), &Secret::new(), &target, "", &*mounter);
     // Creates or deletes the volume's directory on the shared file system.
-    let change = |change| {
+    let change_directory = |change| {
         directory::poll(
             change,
             share(),
@@ -43,19 +43,19 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     };
 
     // Mounting fails while the volume's directory is missing, or is a symlink.
-    assert!(matches!(mount(), Err(Cause::NoPath(_))));
+    assert!(matches!(mount_volume(), Err(Cause::NoPath(_))));
     std::os::unix::fs::symlink(node.path(), &data).unwrap();
-    assert!(mount().is_err() && change(Change::Create).is_err());
+    assert!(mount_volume().is_err() && change_directory(Change::Create).is_err());
     assert!(!target.exists());
-    change(Change::Delete).unwrap();
-    change(Change::Create).unwrap();
-    mount().unwrap();
+    change_directory(Change::Delete).unwrap();
+    change_directory(Change::Create).unwrap();
+    mount_volume().unwrap();
     let (first_client, _) = mounter.share_at(&target).unwrap();
 
     // If only the mount disappears, mounting again reuses the client.
     mounter.unmount(&target).unwrap();
     assert!(!is_usable(&target, &*mounter));
-    mount().unwrap();
+    mount_volume().unwrap();
     assert_eq!(
         mounter.share_at(&target),
         Some((first_client, data.clone()))
@@ -71,18 +71,18 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     }];
     let health = crate::remote::health::check(&target, &container, &*mounter).unwrap();
     assert_eq!(health.mounts, [crate::remote::health::MountState::Lost]);
-    mount().unwrap();
+    mount_volume().unwrap();
     let (second_client, _) = mounter.share_at(&target).unwrap();
 
     // Unmounting and deleting both fail until the servers are reachable again.
     mounter.set_shares_reachable(false);
-    assert!(unmount(&target, &*mounter).is_err() && change(Change::Delete).is_err());
+    assert!(unmount(&target, &*mounter).is_err() && change_directory(Change::Delete).is_err());
     mounter.set_shares_reachable(true);
     unmount(&target, &*mounter).unwrap();
     let states = [first_client, second_client].map(|id| mounter.share_state(id));
     assert_eq!(states, [ShareState::Aborted, ShareState::Unmounted]);
     assert!(data.exists() && !home(&target).exists());
-    change(Change::Delete).unwrap();
+    change_directory(Change::Delete).unwrap();
     assert!(!data.exists());
 }
 

@@ -37,9 +37,8 @@ pub(super) fn certificates(
         .iter()
         .flat_map(|bundle| bundle.spec.trust_bundle.split(BEGIN).skip(1));
     let bodies = blocks.filter_map(|block| {
-        Some(String::from_iter(
-            block.split_once(END)?.0.split_whitespace(),
-        ))
+        let (body, _) = block.split_once(END)?;
+        Some(String::from_iter(body.split_whitespace()))
     });
     let mut text = String::new();
     for body in BTreeSet::from_iter(bodies) {

@@ -34,10 +34,12 @@ pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
 
 /// Whether the volume `name` has moved from the root `former` to `root`.
 ///
-/// The first time that this function finds a moved volume, it adds `former` to the file
-/// `MOVED_FROM`. That is for a deletion that is retried, and finds the volume's directory in
-/// neither root. Without the file, the deletion could not tell this case from one where the disk of
-/// `former` is not mounted.
+/// - If the directory is in `root` and not in `former`, the volume has moved. `former` is then
+///   added to the file `MOVED_FROM`.
+/// - If the directory is in neither root, either an earlier attempt has deleted the moved volume,
+///   or the disk of `former` is not mounted. The volume counts as moved only if `MOVED_FROM` lists
+///   `former`.
+/// - If the directory is still in `former`, the volume has not moved.
 ///
 /// # Errors
 /// `name` is not a valid volume name.
@@ -96,6 +98,8 @@ mod tests {
                 in_old && in_new
             );
             assert_eq!(belongs_to(&new, &old, "pvc-1").unwrap(), is_moved);
+            // This volume is in neither root, so the result depends on whether the previous call
+            // has recorded `old` in `MOVED_FROM`.
             assert_eq!(belongs_to(&new, &old, "pvc-deleted").unwrap(), is_moved);
         }
     }
