@@ -20,7 +20,7 @@ pub enum Implementation {
 #[serde(rename_all = "camelCase")]
 pub struct Config {
     pub implementation: Implementation,
-    /// The link's index, which changes if the link is created again.
+    /// The index of the tunnel's network interface. It changes if the interface is created again.
     pub link: u32,
     /// This node's public key.
     pub key: PublicKey,

@@ -10,9 +10,6 @@
 //! ```text
 //! kernel WireGuard -> 127.67.0.1 -> this process -> relay node -> peer
 //! ```
-//!
-//! A `Hop` says where to send a message for a peer, and has an envelope only if it leads to a
-//! relay. The `Underlay` has the node's UDP port and the current hop for each peer.
 
 mod netlink;
 
@@ -53,6 +50,7 @@ struct Peers {
 pub(crate) struct Kernel {
     netlink: Mutex<Netlink>,
     peers: RwLock<Peers>,
+    /// The socket that receives on all the peers' loopback addresses, at `loopback_port`.
     loopback: Socket,
     loopback_port: u16,
     wireguard_port: u16,
@@ -81,6 +79,8 @@ impl Kernel {
 }
 
 impl Device for Kernel {
+    /// Removes the peers that are no longer wanted, and then adds or updates the others. A new peer
+    /// gets the lowest free loopback address. It has no endpoint until `reroute` sets one.
     fn configure(&self, wanted: &[Peer]) -> io::Result<()> {
         let (mut peers, mut netlink) = (self.peers.write(), self.netlink.lock());
         let Peers { by_id, by_address } = &mut *peers;
@@ -97,10 +97,11 @@ impl Device for Kernel {
         let mut addresses =
             (u32::from(FIRST_ADDRESS)..).map(|bits| IpAddr::from(Ipv4Addr::from(bits)));
         for (id, peer) in wanted {
-            if by_id
+            let is_new_or_changed = by_id
                 .get(&id)
-                .is_none_or(|known| known.config.allowed_ips != peer.allowed_ips)
-            {
+                .is_none_or(|known| known.config.allowed_ips != peer.allowed_ips);
+            if is_new_or_changed {
+                // This call also adds a new peer to the kernel.
                 netlink.set_allowed_ips(peer)?;
             }
             let entry = by_id.entry(id).or_insert_with(|| Entry {
@@ -126,18 +127,25 @@ impl Device for Kernel {
         };
         netlink.remove_peer(config.key)?;
         netlink.set_allowed_ips(config)?;
-        endpoint.map_or(Ok(()), |endpoint| {
-            netlink.set_endpoint(config.key, endpoint)
-        })
+        if let Some(endpoint) = endpoint {
+            netlink.set_endpoint(config.key, *endpoint)?;
+        }
+        Ok(())
     }
 
+    /// Sets the peer's endpoint in the kernel: the peer's real address on a direct path, and its
+    /// loopback address on a relayed path. `hop` has an envelope only on a relayed path.
     fn reroute(&self, peer: NodeId, hop: Hop) -> io::Result<()> {
         let mut peers = self.peers.write();
         let Some(entry) = peers.by_id.get_mut(&peer) else {
             return Ok(());
         };
         let on_loopback = (entry.address, self.loopback_port).into();
-        let endpoint = hop.envelope.map_or(hop.endpoint.remote, |_| on_loopback);
+        let endpoint = if hop.envelope.is_some() {
+            on_loopback
+        } else {
+            hop.endpoint.remote
+        };
         entry.endpoint = Some(endpoint);
         self.netlink.lock().set_endpoint(entry.config.key, endpoint)
     }
@@ -152,9 +160,10 @@ impl Device for Kernel {
         let (peers, mut netlink) = (self.peers.read(), self.netlink.lock());
         for (key, found) in netlink.endpoints()? {
             let wanted = peers.by_id.get(&key.id()).and_then(|entry| entry.endpoint);
-            if let Some(wanted) = wanted
-                .filter(|endpoint| (endpoint.ip(), endpoint.port()) != (found.ip(), found.port()))
-            {
+            let Some(wanted) = wanted else {
+                continue;
+            };
+            if wanted.ip() != found.ip() || wanted.port() != found.port() {
                 netlink.set_endpoint(key, wanted)?;
             }
         }
@@ -163,7 +172,8 @@ impl Device for Kernel {
 
     /// Forwards what the kernel sends to the peers' loopback addresses. This can include messages
     /// for a peer with a direct path: after one of that peer's messages has arrived through a
-    /// relay, roaming makes the kernel reply to the loopback address.
+    /// relay, roaming makes the kernel reply to the loopback address. `underlay` has the node's UDP
+    /// port and the next hop towards each peer.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -172,6 +182,7 @@ impl Device for Kernel {
                 Err(error) if error.raw_os_error() == Some(libc::EBADF) => return error,
                 _ => continue,
             };
+            // The address to which the kernel has sent the message identifies the peer.
             let address = received.from.local;
             let peer = address.and_then(|ip| self.peers.read().by_address.get(&ip).copied());
             if let Some(hop) = peer.and_then(|peer| underlay.mesh.read().hop(peer)) {
@@ -188,11 +199,17 @@ impl Device for Kernel {
         let remote = (Ipv4Addr::LOCALHOST, self.wireguard_port).into();
         Box::new(move |messages| {
             for (message, reply_hop) in messages {
-                let address = |peer| Some(self.peers.read().by_id.get(&peer)?.address);
+                let Some(envelope) = reply_hop.envelope else {
+                    continue;
+                };
                 // A reply would go to the message's sender, so `envelope.to` is that sender.
-                if let local @ Some(_) =
-                    reply_hop.envelope.and_then(|envelope| address(envelope.to))
-                {
+                let local = self
+                    .peers
+                    .read()
+                    .by_id
+                    .get(&envelope.to)
+                    .map(|sender| sender.address);
+                if local.is_some() {
                     self.loopback
                         .send(Endpoint { remote, local }, message, message.len());
                 }

@@ -46,11 +46,14 @@ impl PrivateKey {
     pub(crate) fn probe_keys(&self, own: PublicKey, peer: PublicKey) -> Option<[hmac::Key; 2]> {
         let shared = self.0.diffie_hellman(&peer.0.into());
         let root = hmac::Key::new(hmac::HMAC_SHA256, shared.as_bytes());
-        let derive = |(from, to): (PublicKey, PublicKey)| {
+        let derive = |from: PublicKey, to: PublicKey| {
             let label = [b"caravel probe 1", &from.0[..], &to.0[..]].concat();
             hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&root, &label).as_ref())
         };
-        (shared.was_contributory()).then(|| [(own, peer), (peer, own)].map(derive))
+        if !shared.was_contributory() {
+            return None;
+        }
+        Some([derive(own, peer), derive(peer, own)])
     }
 }
 

@@ -1,11 +1,8 @@
 //! Finds and keeps a path to every peer, by authenticated pings on WireGuard's own port. This
 //! module does no I/O.
 //!
-//! - A *route* is a way to reach a peer: directly at an endpoint, or through one *relay* node.
-//! - A peer's *path* is the route in use.
-//! - An *epoch* is a random number that a node has for each peer. It changes when the node loses
-//!   its WireGuard sessions with that peer. The change tells the peer to discard its sessions too.
-//! - A *probe* is a ping or its answer, a pong.
+//! A *route* is a way to reach a peer: directly at an endpoint, or through one relay node. A
+//! peer's *path* is the route in use.
 //!
 //! The pings also keep a NAT's mapping open, and reveal that mapping to the peer. So a direct path
 //! works if just one of the two nodes is reachable.
@@ -14,6 +11,8 @@
 //! a is public, and b and c are behind different NATs:
 //! a - b  direct     a - c  direct     b - c  relayed through a
 //! ```
+//!
+//! [`Mesh::tick`] sends the pings, and [`Mesh::receive`] adopts the best route that answers.
 
 mod path;
 mod probes;
@@ -66,8 +65,9 @@ struct Peer {
     send_key: hmac::Key,
     receive_key: hmac::Key,
     path: PathState,
-    /// This node's epoch towards the peer. It is new after a restart, and after the peer's Node was
-    /// deleted and recreated.
+    /// This node's *epoch* towards the peer: a random number whose change tells the peer to discard
+    /// its WireGuard sessions. It is new after a restart, and after the peer's Node was deleted and
+    /// recreated.
     own_epoch: u64,
     /// The peer's epoch, or 0 until it has answered.
     epoch: u64,
@@ -79,8 +79,8 @@ struct Peer {
     /// Rate-limits the pings that this node sends in reaction to the peer's pings. It holds the
     /// current second, and the number of such pings in that second.
     pings_back: (u64, u8),
-    /// The source addresses of the peer's latest probes. Only datagrams from these addresses are
-    /// relayed on the peer's behalf.
+    /// The source addresses of the peer's latest pings and pongs. Only datagrams from these
+    /// addresses are relayed on the peer's behalf.
     sources: VecDeque<SocketAddr>,
 }
 
@@ -112,12 +112,18 @@ impl Mesh {
     /// Replaces the set of peers, and returns the accepted ones. A peer with an unusable key, or
     /// with the ID of an earlier one, is left out.
     pub fn configure(&mut self, wanted: &[config::Peer]) -> Vec<config::Peer> {
-        let (mut before, mut taken) =
-            (std::mem::take(&mut self.peers), HashSet::from([self.id, 0]));
+        // The ID 0 is reserved, because in a ping or pong it means "no relay".
+        let mut used_ids = HashSet::from([self.id, 0]);
+        let mut old_peers = std::mem::take(&mut self.peers);
         let mut accepted = Vec::new();
-        for config in wanted.iter().filter(|peer| taken.insert(peer.key.id())) {
+        for config in wanted {
             let id = config.key.id();
-            let known = before
+            let is_new_id = used_ids.insert(id);
+            if !is_new_id {
+                continue;
+            }
+            // A peer whose key is unchanged keeps its path and its epochs.
+            let known = old_peers
                 .remove(&id)
                 .filter(|peer| peer.config.key == config.key);
             let Some(mut peer) = known.or_else(|| self.new_peer(config)) else {
@@ -127,7 +133,8 @@ impl Mesh {
                 peer.path.endpoints = config.endpoints.clone();
                 (peer.path.verified).retain(|endpoint| config.endpoints.contains(endpoint));
                 // Ping the new endpoints at once.
-                (peer.path.due, peer.path.rounds) = (Duration::ZERO, 0);
+                peer.path.due = Duration::ZERO;
+                peer.path.rounds = 0;
             }
             peer.config = config.clone();
             self.peers.insert(id, peer);
@@ -143,6 +150,7 @@ impl Mesh {
             send_key,
             receive_key,
             path: PathState::default(),
+            // The lowest bit is set, because the epoch 0 means "unknown".
             own_epoch: caravel_host::random::value::<u64>() | 1,
             epoch: 0,
             latest_ping: 0,
@@ -157,27 +165,31 @@ impl Mesh {
     }
 
     /// Returns the pings that are due. `now` is the time since the process started.
+    ///
+    /// Each peer is pinged in *rounds*. The peer's [`PathState`] says when a round is due, and
+    /// lists the active route and the direct routes to ping. This function adds the relays to try.
     pub fn tick(&mut self, now: Duration) -> Vec<Effect> {
-        let (interval, mut relays, mut pings) = (self.interval(), None, Vec::new());
+        let interval = self.interval();
+        let mut cached_relays = None;
+        let mut pings = Vec::new();
         let due = self.peers.iter().filter(|(_, peer)| peer.path.due <= now);
         for id in Vec::from_iter(due.map(|(id, _)| *id)) {
             let Some(path) = self.peers.get_mut(&id).map(|peer| &mut peer.path) else {
                 continue;
             };
-            // A path is *doubtful* if it has missed several pings, or does not exist. Any relay is
-            // tried for such a path. Control-plane nodes are the preferred relays, so a working
-            // path tries only those, to replace an ordinary node as its relay.
+            // Read these values first, because `start_round` changes them. A path is *doubtful* if
+            // it has missed several pings, or does not exist.
             let (needs_relay, rotation) = (path.needs_relay(), path.rounds as usize);
             let is_doubtful = path.is_doubtful();
             let mut routes = path.start_round(now, interval);
             if needs_relay {
-                let relays = relays.get_or_insert_with(|| self.relays());
-                let (best, others) = relays.split_at(relays.len().min(RELAYS_TRIED));
-                let tried = best
-                    .iter()
-                    .chain(others.get(rotation % others.len().max(1)));
+                // The list of relays is computed at most once for each tick.
+                let relays = cached_relays.get_or_insert_with(|| self.relays());
+                let candidates = best_and_one_other(relays, rotation);
+                // A doubtful path tries any relay. A working path gets here only if its relay is an
+                // ordinary node, and it tries only control-plane nodes, which are preferred.
                 let tried =
-                    tried.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
+                    candidates.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
                 routes.extend(tried.copied().map(Route::Relayed));
             }
             pings.extend(
@@ -195,6 +207,7 @@ impl Mesh {
         let relay = |(id, peer): (&NodeId, &Peer)| match peer.path.active? {
             Route::Direct(endpoint) if !peer.path.is_doubtful() => {
                 let is_behind_nat = !peer.path.endpoints.contains(&endpoint.remote);
+                // This is the sort key, in which `false` comes first.
                 Some((!peer.config.is_server, is_behind_nat, *id))
             }
             _ => None,
@@ -212,6 +225,7 @@ impl Mesh {
         Relay { id, is_server }
     }
 
+    /// Returns where to send a datagram for the peer, by the route in use.
     pub fn hop(&self, peer: NodeId) -> Option<Hop> {
         self.hop_by(peer, self.peers.get(&peer)?.path.active?)
     }
@@ -224,6 +238,7 @@ impl Mesh {
         Some(Hop { endpoint, envelope })
     }
 
+    /// Returns the peer's endpoint if the route in use is direct.
     fn direct(&self, peer: NodeId) -> Option<Endpoint> {
         match self.peers.get(&peer)?.path.active? {
             Route::Direct(endpoint) => Some(endpoint),
@@ -235,7 +250,10 @@ impl Mesh {
     /// so it cannot loop.
     pub fn forward(&self, envelope: Envelope, source: SocketAddr) -> Option<Endpoint> {
         let is_authentic = self.peers.get(&envelope.from)?.sources.contains(&source);
-        self.direct(envelope.to).filter(|_| is_authentic)
+        if !is_authentic {
+            return None;
+        }
+        self.direct(envelope.to)
     }
 
     pub fn status(&self) -> Vec<PeerStatus> {
@@ -253,4 +271,15 @@ impl Mesh {
         all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         all
     }
+}
+
+/// The first `RELAYS_TRIED` relays, and one of the others, which `rotation` selects.
+fn best_and_one_other(relays: &[Relay], rotation: usize) -> impl Iterator<Item = &Relay> {
+    let (best, others) = relays.split_at(relays.len().min(RELAYS_TRIED));
+    let other = if others.is_empty() {
+        None
+    } else {
+        Some(&others[rotation % others.len()])
+    };
+    best.iter().chain(other)
 }

@@ -20,8 +20,11 @@ const PONG: u8 = FIRST_CARAVEL_TYPE + 1;
 const RELAY: u8 = FIRST_CARAVEL_TYPE + 2;
 
 pub(crate) const RELAY_HEADER: usize = 20;
-const SIGNED_LENGTH: usize = 52;
-const PROBE_LENGTH: usize = SIGNED_LENGTH + 16;
+/// A probe's six numbers follow the type byte and three zero bytes.
+const NUMBERS_OFFSET: usize = 4;
+const SIGNED_LENGTH: usize = NUMBERS_OFFSET + 6 * 8;
+const TAG_LENGTH: usize = 16;
+const PROBE_LENGTH: usize = SIGNED_LENGTH + TAG_LENGTH;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probe {
@@ -57,7 +60,7 @@ impl Probe {
         let numbers = [from, epoch, known_epoch, time, via, token];
         bytes.extend(numbers.into_iter().flat_map(u64::to_be_bytes));
         let tag = hmac::sign(key, &bytes);
-        bytes.extend(&tag.as_ref()[..PROBE_LENGTH - SIGNED_LENGTH]);
+        bytes.extend(&tag.as_ref()[..TAG_LENGTH]);
         bytes
     }
 
@@ -71,12 +74,13 @@ impl Probe {
             return None;
         }
         let [from, epoch, known_epoch, time, via, token] =
-            std::array::from_fn(|index| number(datagram, 4 + 8 * index));
+            std::array::from_fn(|index| u64_at(datagram, NUMBERS_OFFSET + 8 * index));
         let (signed, tag) = datagram.split_at(SIGNED_LENGTH);
         let expected = hmac::sign(key_of(from)?, signed);
         // Compare in constant time.
         let differences = tag.iter().zip(expected.as_ref()).map(|(a, b)| a ^ b);
-        (differences.fold(0, |all, bits| all | bits) == 0).then_some(Self {
+        let is_authentic = differences.fold(0, |all, bits| all | bits) == 0;
+        is_authentic.then_some(Self {
             is_pong: datagram[0] == PONG,
             from,
             epoch,
@@ -124,12 +128,12 @@ impl Envelope {
             .get(..RELAY_HEADER)
             .filter(|header| header[0] == RELAY)?;
         let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
-        let (from, to) = (number(header, 4), number(header, 12));
+        let (from, to) = (u64_at(header, 4), u64_at(header, 12));
         Some((Self { from, to }, bytes.get(..RELAY_HEADER + length)?))
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> u64 {
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..].first_chunk().copied().unwrap_or_default())
 }
 

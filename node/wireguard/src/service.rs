@@ -1,12 +1,9 @@
 //! The main loop of the WireGuard process. It connects the UDP port, a WireGuard device, and the
-//! *mesh*, which finds a path to each peer with *probes*: pings and pongs. The process has one
-//! thread for each socket, one for outgoing packets, and one for the timers.
-//!
-//! Two nodes that cannot reach each other send through a third, a *relay*. Such a datagram has an
-//! *envelope*, a header with its sender and its recipient. A *hop* says where to send a datagram
-//! for a peer: a UDP address, and an envelope if that address is a relay's.
+//! [`Mesh`], which sends probes to find a path to each peer. The process has one thread for each
+//! socket, one for outgoing packets, and one for the timers.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -23,6 +20,7 @@ use crate::socket::{BUFFER_BYTES, Port, Received, Socket};
 use crate::{kernel, spawn, userspace};
 
 const TICK: Duration = Duration::from_millis(250);
+const TICKS_PER_REPORT: u64 = 4;
 
 pub struct Service {
     config: Config,
@@ -54,8 +52,11 @@ impl Service {
     /// configuration is removed, or when anything other than the peers changes, because such a
     /// change needs a restart.
     pub fn run(self, config_file: &Path, status_file: &Path) -> io::Result<()> {
-        let (service, (failure_sender, failures)) = (Arc::new(self), mpsc::sync_channel(1));
+        let service = Arc::new(self);
+        let (failure_sender, failures) = mpsc::sync_channel(1);
         service.configure(&service.config)?;
+        // Start the receiving threads and the sending thread. Each reports its fatal error to
+        // `failures`. This thread then runs the timers.
         for index in 0..service.underlay.port.sockets().count() {
             let shared = service.clone();
             spawn::thread("receive", &failure_sender, move || {
@@ -75,6 +76,7 @@ impl Service {
                 Ok(Some(config)) if config.equals_except_peers(&service.config) => {
                     service.configure(&config)?
                 }
+                // More than the peers has changed, so the process must restart.
                 Ok(Some(_)) => break,
                 Ok(None) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
@@ -89,11 +91,12 @@ impl Service {
             if let Err(error) = service.device.tick(&service.underlay, tick) {
                 tracing::warn!(%error, "cannot check WireGuard's peers");
             }
-            if tick.is_multiple_of(4)
+            if tick.is_multiple_of(TICKS_PER_REPORT)
                 && let Err(error) = service.report(status_file, &mut reported)
             {
                 tracing::warn!(%error, "the paths are not reported");
             }
+            // Sleep until the next tick, unless another thread fails.
             if let Ok(error) = failures.recv_timeout(TICK) {
                 return Err(error);
             }
@@ -140,9 +143,10 @@ impl Service {
         }
     }
 
+    /// Receives datagrams until the socket is closed, and returns that error.
     fn receive(&self, socket: &Socket) -> io::Error {
-        let (mut buffer, mut deliver) =
-            (vec![0; BUFFER_BYTES], self.device.receiver(&self.underlay));
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut deliver = self.device.receiver(&self.underlay);
         loop {
             match socket.receive(&mut buffer) {
                 Ok(received) => deliver(&self.demultiplex(&received)),
@@ -155,44 +159,39 @@ impl Service {
     }
 
     /// Answers probes, and relays datagrams for other nodes. Returns the WireGuard messages for
-    /// this node, each with the hop for a reply.
+    /// this node, each with the [`Hop`] that says where to send a reply. `received` can hold several
+    /// datagrams, because the kernel coalesces those from one source.
+    ///
+    /// Two nodes that cannot reach each other send through a third, a relay. Such a datagram starts
+    /// with an [`Envelope`], which names its sender and its recipient.
     fn demultiplex<'a>(&self, received: &Received<'a>) -> Vec<(&'a [u8], Hop)> {
-        let (endpoint, mut rest, mut messages) = (received.from, received.bytes, Vec::new());
+        let endpoint = received.from;
+        let mut rest = received.bytes;
+        let mut messages = Vec::new();
         // Ignore datagrams from pod addresses, so that the tunnel never runs inside itself.
         let is_pod = |range: &IpNet| range.contains(&endpoint.remote.ip());
         if self.config.pod_ranges.iter().any(is_pod) {
             return messages;
         }
-        let own = self.underlay.mesh.read().id;
+        let own_id = self.underlay.mesh.read().id;
         while !rest.is_empty() {
-            let (length, payload, envelope) = match Envelope::first(rest) {
-                Some((envelope, wrapped)) if envelope.to != own => {
-                    // The datagram is for another node. Relay it in a single send, together with
-                    // the following datagrams that have the same envelope and length.
-                    let same_envelope_and_size = rest.chunks(wrapped.len()).take_while(|next| {
-                        Envelope::first(next).is_some_and(|parsed| parsed == (envelope, *next))
-                    });
-                    let (run, after) = rest.split_at(same_envelope_and_size.map(<[u8]>::len).sum());
-                    let next = self.underlay.mesh.read().forward(envelope, endpoint.remote);
-                    if let Some(next) = next {
-                        self.underlay.port.send(next, run, wrapped.len());
-                    }
-                    rest = after;
+            let (payload, envelope) = match Envelope::first(rest) {
+                Some((envelope, datagram)) if envelope.to != own_id => {
+                    rest = self.relay(rest, envelope, datagram.len(), endpoint.remote);
                     continue;
                 }
-                Some((envelope, wrapped)) => (
-                    wrapped.len(),
-                    &wrapped[RELAY_HEADER..],
-                    Some(envelope.reversed()),
-                ),
+                // The datagram came through a relay, so a reply needs the reversed envelope.
+                Some((envelope, datagram)) => {
+                    rest = &rest[datagram.len()..];
+                    (&datagram[RELAY_HEADER..], Some(envelope.reversed()))
+                }
+                // The datagram came directly. Each has `received.size` bytes, except the last.
                 None => {
-                    // The kernel coalesces datagrams, each of `received.size` bytes except the
-                    // last.
-                    let length = received.size.min(rest.len());
-                    (length, &rest[..length], None)
+                    let (datagram, after) = rest.split_at(received.size.min(rest.len()));
+                    rest = after;
+                    (datagram, None)
                 }
             };
-            rest = &rest[length..];
             let reply_hop = Hop { endpoint, envelope };
             // The first byte is the message type. A payload of one of Caravel's types is a probe,
             // and any other is WireGuard's.
@@ -209,20 +208,48 @@ impl Service {
         }
         messages
     }
+
+    /// Relays the leading datagrams of `bytes` that have this `envelope` and `length`, in a single
+    /// send. Returns the bytes after them.
+    fn relay<'a>(
+        &self,
+        bytes: &'a [u8],
+        envelope: Envelope,
+        length: usize,
+        source: SocketAddr,
+    ) -> &'a [u8] {
+        let alike = bytes
+            .chunks(length)
+            .take_while(|&datagram| Envelope::first(datagram) == Some((envelope, datagram)));
+        let (batch, after) = bytes.split_at(alike.map(<[u8]>::len).sum());
+        let recipient = self.underlay.mesh.read().forward(envelope, source);
+        if let Some(recipient) = recipient {
+            self.underlay.port.send(recipient, batch, length);
+        }
+        after
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    modified_seconds: i64,
+    modified_nanoseconds: i64,
 }
 
 /// Reads the configuration if its inode or modification time differs from `version`. This detects
 /// every change, because the daemon always replaces the file with a new one.
-fn read_if_changed(file: &Path, version: &mut Option<[i64; 3]>) -> io::Result<Option<Config>> {
+fn read_if_changed(file: &Path, version: &mut Option<FileVersion>) -> io::Result<Option<Config>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = std::fs::metadata(file)?;
-    let current = Some([
-        metadata.ino() as i64,
-        metadata.mtime(),
-        metadata.mtime_nsec(),
-    ]);
-    if std::mem::replace(version, current) == current {
+    let current = FileVersion {
+        inode: metadata.ino(),
+        modified_seconds: metadata.mtime(),
+        modified_nanoseconds: metadata.mtime_nsec(),
+    };
+    if *version == Some(current) {
         return Ok(None);
     }
+    *version = Some(current);
     Ok(Some(serde_json::from_slice(&std::fs::read(file)?)?))
 }

@@ -34,10 +34,10 @@ const HANDSHAKES_PER_SECOND: u64 = 200;
 /// The most handshakes from one address between two ticks, which are 250 ms apart. Each costs the
 /// receiving thread a key exchange.
 const HANDSHAKES_PER_SOURCE: u32 = 64;
-/// The most addresses whose handshakes are counted between two ticks. At this limit, handshakes from
-/// other addresses are refused.
+/// The most addresses whose handshakes are counted between two ticks. At this limit, handshakes
+/// from other addresses are refused.
 const MAX_SOURCES: usize = 1024;
-/// The most segments in a burst: 64 KiB at TCP's smallest usual segment size.
+/// The most packets in a burst: 64 KiB at TCP's smallest usual segment size.
 const MAX_BURST: usize = 128;
 /// The size of the longest WireGuard control message. The overhead of a data message is smaller.
 const HANDSHAKE_SIZE: usize = 148;
@@ -87,32 +87,47 @@ impl UserSpace {
         count_handshake(&mut self.handshakes.lock(), source)
     }
 
-    /// Encrypts and sends the segments of one burst. They have the same destination, and all but
-    /// the last have the same length.
+    /// Encrypts and sends the packets of one burst. They have the same destination, and all but
+    /// the last have the same length. The datagrams are laid end to end in `out`, so that they can
+    /// be sent together. The envelopes are present only if the hop is a relay:
+    ///
+    /// ```text
+    /// | envelope | message | envelope | message | envelope | shorter message |
+    /// |<- datagram_size -->|                                                 ^ end
+    /// ```
+    ///
+    /// Returns `None` if nothing was sent, for example because the peer has no path.
     fn encrypt(&self, underlay: &Underlay, packets: &[&[u8]], out: &mut [u8]) -> Option<()> {
-        let peer = self
-            .peers
-            .read()
-            .by_address(Tunn::dst_address(packets.first()?)?)?;
+        let destination = Tunn::dst_address(packets.first()?)?;
+        let peer = self.peers.read().by_address(destination)?;
         let hop = underlay.mesh.read().hop(peer.id)?;
-        let header = hop.envelope.map_or(0, |_| RELAY_HEADER);
+        let envelope_size = if hop.envelope.is_some() {
+            RELAY_HEADER
+        } else {
+            0
+        };
         let mut tunnel = peer.tunnel.lock();
         let mut end = 0;
-        let mut segment_size = None;
+        let mut datagram_size = None;
         for packet in packets {
-            if let TunnResult::WriteToNetwork(message) =
-                tunnel.encapsulate(packet, &mut out[end + header..])
-            {
-                let length = message.len();
-                if let Some(envelope) = hop.envelope {
-                    out[end..end + header].copy_from_slice(&envelope.header(length));
-                }
-                end += header + length;
-                segment_size.get_or_insert(end);
+            let message_start = end + envelope_size;
+            let result = tunnel.encapsulate(packet, &mut out[message_start..]);
+            let TunnResult::WriteToNetwork(message) = result else {
+                continue;
+            };
+            let length = message.len();
+            if let Some(envelope) = hop.envelope {
+                out[end..message_start].copy_from_slice(&envelope.header(length));
+            }
+            end = message_start + length;
+            if datagram_size.is_none() {
+                datagram_size = Some(envelope_size + length);
             }
         }
         drop(tunnel);
-        underlay.port.send(hop.endpoint, &out[..end], segment_size?);
+        // The size is still unset if no packet has produced a message.
+        let datagram_size = datagram_size?;
+        underlay.port.send(hop.endpoint, &out[..end], datagram_size);
         Some(())
     }
 }
@@ -131,8 +146,9 @@ impl Device for UserSpace {
     fn tick(&self, underlay: &Underlay, _: u64) -> io::Result<()> {
         self.limiter.reset_count();
         self.handshakes.lock().clear();
-        let (all, mut out) = (self.peers.read().all(), [0; HANDSHAKE_SIZE]);
-        for peer in all {
+        let peers = self.peers.read().all();
+        let mut out = [0; HANDSHAKE_SIZE];
+        for peer in peers {
             let result = peer.tunnel.lock().update_timers(&mut out);
             if let TunnResult::WriteToNetwork(message) = result
                 && let Some(hop) = underlay.mesh.read().hop(peer.id)
@@ -145,17 +161,20 @@ impl Device for UserSpace {
 
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         // These buffers take memory only for the pages that packets have touched.
-        let mut segments = Vec::from_iter((0..MAX_BURST).map(|_| vec![0; BUFFER_BYTES]));
-        let (mut burst, mut sizes) = (vec![0; VIRTIO_NET_HDR_LEN + BUFFER_BYTES], [0; MAX_BURST]);
+        let mut buffers = Vec::from_iter((0..MAX_BURST).map(|_| vec![0; BUFFER_BYTES]));
+        let mut burst = vec![0; VIRTIO_NET_HDR_LEN + BUFFER_BYTES];
+        let mut sizes = [0; MAX_BURST];
         let mut out = Vec::new();
         loop {
+            // Read one burst, and split it into one packet for each of the first `count` buffers.
             match self
                 .tun
-                .recv_multiple(&mut burst, &mut segments, &mut sizes, 0)
+                .recv_multiple(&mut burst, &mut buffers, &mut sizes, 0)
             {
                 Ok(count) => {
-                    let filled = segments.iter().zip(sizes).take(count);
-                    let packets = Vec::from_iter(filled.map(|(segment, size)| &segment[..size]));
+                    let filled = buffers.iter().zip(sizes).take(count);
+                    let packets = Vec::from_iter(filled.map(|(buffer, size)| &buffer[..size]));
+                    // `boringtun` may write a handshake in place of a packet, so leave room.
                     let needed = packets
                         .iter()
                         .map(|packet| packet.len() + RELAY_HEADER + HANDSHAKE_SIZE);

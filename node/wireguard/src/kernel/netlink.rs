@@ -132,10 +132,10 @@ impl Netlink {
         };
         let mut chunks = peer.allowed_ips.chunks(RANGES_PER_MESSAGE).map(ranges);
         let replace = WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
-        self.set_peer_with(
-            peer.key,
-            chunks.next().into_iter().chain([replace]).collect(),
-        )?;
+        // The first message replaces the old ranges, and any further messages add to it.
+        let mut first_message = Vec::from_iter(chunks.next());
+        first_message.push(replace);
+        self.set_peer_with(peer.key, first_message)?;
         chunks.try_for_each(|chunk| self.set_peer(peer.key, chunk))
     }
 }

@@ -1,8 +1,13 @@
-//! Tracks the path to one WireGuard peer: which route is active, when it counts as lost, and which
-//! routes to ping in the next *round* of pings. Does no I/O.
+//! Chooses the route to one WireGuard peer: direct to a UDP endpoint, or through a relay node. This
+//! module does no I/O.
 //!
-//! A *route* is a way to reach the peer: directly at a UDP endpoint, or through a *relay* node. The
-//! *path* is the state of all routes to the peer, and the *active* route is the one in use.
+//! The routes are pinged in rounds. If the active route stops answering, each round is a miss:
+//!
+//! ```text
+//! 0.0 s   miss 1    The route is pinged again every 0.5 s.
+//! 2.0 s   miss 5    The path is doubtful: any route that answers replaces the active one.
+//! 4.5 s   miss 10   The route is lost, and the rounds return to the normal interval.
+//! ```
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -36,6 +41,7 @@ pub(super) struct Relay {
 }
 
 impl Route {
+    /// Like `==`, but compares direct routes only by their remote address.
     fn is_same(self, other: Self) -> bool {
         match (self, other) {
             (Self::Direct(a), Self::Direct(b)) => a.remote == b.remote,
@@ -44,6 +50,7 @@ impl Route {
     }
 }
 
+/// The state of all routes to one peer.
 #[derive(Debug, Default)]
 pub(super) struct PathState {
     /// The endpoints that the peer publishes, the preferred one first.
@@ -62,7 +69,20 @@ pub(super) struct PathState {
 impl PathState {
     /// The active route, unless it is lost.
     pub fn working(&self) -> Option<Route> {
-        self.active.filter(|_| self.misses < LOST_AFTER_MISSES)
+        if self.is_lost() { None } else { self.active }
+    }
+
+    fn is_lost(&self) -> bool {
+        self.misses >= LOST_AFTER_MISSES
+    }
+
+    fn is_active(&self, route: Route) -> bool {
+        self.active.is_some_and(|active| active.is_same(route))
+    }
+
+    /// Whether this round looks for a better route, even if the active one works.
+    fn is_upgrade_round(&self) -> bool {
+        self.rounds.is_multiple_of(ROUNDS_PER_UPGRADE)
     }
 
     /// Whether there is no active route, or it has missed so many pings that any other may replace
@@ -76,64 +96,75 @@ impl PathState {
     /// then any other relay.
     pub fn rank(&self, route: Route) -> usize {
         match route {
-            Route::Direct(to) => (self
-                .endpoints
-                .iter()
-                .position(|endpoint| *endpoint == to.remote))
-            .unwrap_or(self.endpoints.len()),
-            Route::Relayed(relay) => usize::MAX - usize::from(relay.is_server),
+            Route::Direct(to) => {
+                let mut published = self.endpoints.iter();
+                let position = published.position(|endpoint| *endpoint == to.remote);
+                position.unwrap_or(self.endpoints.len())
+            }
+            Route::Relayed(relay) if relay.is_server => usize::MAX - 1,
+            Route::Relayed(_) => usize::MAX,
         }
     }
 
     /// Whether `route` would replace the active one if it answered. Of two unpublished addresses,
     /// `route` wins, because the NAT has probably dropped the active one's mapping.
     pub fn prefers(&self, route: Route) -> bool {
-        let is_better = |active| match route {
+        let Some(active) = self.active else {
+            return true;
+        };
+        if active.is_same(route) {
+            return false;
+        }
+        if self.is_doubtful() {
+            return true;
+        }
+        match route {
             Route::Direct(_) => self.rank(route) <= self.rank(active),
             Route::Relayed(_) => self.rank(route) < self.rank(active),
-        };
-        self.active.is_none_or(|active| {
-            !active.is_same(route) && (self.is_doubtful() || is_better(active))
-        })
+        }
     }
 
     /// Whether the next round also tries relays: always if the path is doubtful, and in one of
     /// `ROUNDS_PER_UPGRADE` rounds if the active relay is not a control-plane node.
     pub fn needs_relay(&self) -> bool {
-        let has_untrusted_relay = self
-            .active
-            .is_some_and(|active| self.rank(active) == usize::MAX);
-        self.is_doubtful() || has_untrusted_relay && self.rounds.is_multiple_of(ROUNDS_PER_UPGRADE)
+        let has_untrusted_relay =
+            matches!(self.active, Some(Route::Relayed(relay)) if !relay.is_server);
+        self.is_doubtful() || (has_untrusted_relay && self.is_upgrade_round())
     }
 
     /// Starts a round, and returns the routes to ping. The caller adds the relays to try.
     /// `interval` is the time until the next round if the active route is lost.
     pub fn start_round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
-        let is_upgrade_round = self.rounds.is_multiple_of(ROUNDS_PER_UPGRADE);
-        let published = self.endpoints.iter().filter_map(|remote| {
-            let route = Route::Direct((*remote).into());
-            let is_active = self.active.is_some_and(|active| active.is_same(route));
-            let is_useful = self.prefers(route) || !self.verified.contains(remote);
-            (!is_active && is_useful && (is_upgrade_round || self.is_doubtful())).then_some(route)
-        });
-        let routes = self.active.into_iter().chain(published).collect();
+        let mut routes = Vec::from_iter(self.active);
+        if self.is_upgrade_round() || self.is_doubtful() {
+            for remote in &self.endpoints {
+                let route = Route::Direct((*remote).into());
+                let is_worth_trying = self.prefers(route) || !self.verified.contains(remote);
+                if is_worth_trying && !self.is_active(route) {
+                    routes.push(route);
+                }
+            }
+        }
         self.rounds = self.rounds.wrapping_add(1);
+        // Assume a miss, and schedule a retry. `record_pong` undoes both.
         self.misses = self.misses.saturating_add(1);
-        self.due = now
-            + if self.misses < LOST_AFTER_MISSES {
-                RETRY_INTERVAL
-            } else {
-                interval
-            };
+        let delay = if self.is_lost() {
+            interval
+        } else {
+            RETRY_INTERVAL
+        };
+        self.due = now + delay;
         routes
     }
 
     /// Records a pong, and returns whether the active route has changed.
     pub fn record_pong(&mut self, route: Route, next_round: Duration) -> bool {
-        let is_new = self.prefers(route);
-        if is_new || self.active.is_some_and(|active| active.is_same(route)) {
-            (self.active, self.misses, self.due) = (Some(route), 0, next_round);
+        let replaces_active = self.prefers(route);
+        if replaces_active || self.is_active(route) {
+            self.active = Some(route);
+            self.misses = 0;
+            self.due = next_round;
         }
-        is_new
+        replaces_active
     }
 }

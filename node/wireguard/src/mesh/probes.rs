@@ -1,11 +1,19 @@
 //! Builds the pings with which a node tests its routes to WireGuard peers, and handles incoming
-//! pings and pongs. Both are *probes*. `Mesh` holds this node's state for all its peers. It does no
-//! I/O, and returns `Effect`s for the caller to carry out.
+//! pings and pongs. A route is direct, or leads through a relay. This module does no I/O, and
+//! returns `Effect`s for the caller to carry out.
 //!
-//! A *route* leads to a peer directly or through a relay. A peer's `path` tracks its routes, and
-//! which of them is in use. A node's *epoch* is a random number that changes when the node loses
-//! its sessions with a peer, as in a restart. On seeing a new epoch, the peer *resets*: it discards
-//! its own sessions with that node.
+//! Each ping and pong carries its sender's *epoch*, a random number that changes when the sender
+//! loses its sessions, as in a restart. On seeing a new epoch, the receiver *resets*: it discards
+//! its own sessions with the sender. It trusts only the epoch in a pong, because a ping may be a
+//! replay. For example, after `b` has restarted:
+//!
+//! ```text
+//! b -> a   ping   It has b's new epoch, which a does not trust yet.
+//! a -> b   pong   It names b's old epoch, so b does not use the route yet.
+//! a -> b   ping   a pings back, because the epoch was unknown.
+//! b -> a   pong   a accepts the new epoch, and resets.
+//! b -> a   ping   The pong to this ping names the new epoch, so b starts to use the route.
+//! ```
 
 use std::time::Duration;
 
@@ -27,6 +35,10 @@ const MIN_RESET_INTERVAL: Duration = Duration::from_secs(1);
 const PINGS_BACK_PER_SECOND: u8 = 8;
 /// The source addresses kept per peer: an internal and an external one in each IP family.
 const MAX_SOURCES: usize = 4;
+/// The value of `Probe::via` on a direct route.
+const NO_RELAY: NodeId = 0;
+/// The value of `Peer::epoch` until the peer has answered for the first time.
+const NO_EPOCH: u64 = 0;
 
 impl Mesh {
     pub(super) fn ping(&self, now: Duration, to: NodeId, route: Route) -> Option<Effect> {
@@ -38,7 +50,7 @@ impl Mesh {
             known_epoch: peer.epoch,
             time,
             via: match route {
-                Route::Direct(_) => 0,
+                Route::Direct(_) => NO_RELAY,
                 Route::Relayed(relay) => relay.id,
             },
             token: self.token(to, time, route),
@@ -61,21 +73,22 @@ impl Mesh {
         u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
-    /// Handles a probe. `reply_hop` says where to send a reply. It has an `envelope` only if the
-    /// probe came through a relay.
+    /// Handles a ping or a pong. `reply_hop` says where to send a reply. It has an `envelope` only
+    /// if the datagram came through a relay.
     pub fn receive(&mut self, now: Duration, datagram: &[u8], reply_hop: Hop) -> Vec<Effect> {
         let key_of = |id| Some(&self.peers.get(&id)?.receive_key);
-        let effects = Probe::verify(datagram, key_of).and_then(|probe| {
-            let route = match reply_hop.envelope {
-                None => Route::Direct(reply_hop.endpoint),
-                Some(_) => Route::Relayed(self.relay(probe.via)),
-            };
-            if probe.is_pong {
-                self.on_pong(now, probe, route)
-            } else {
-                self.on_ping(now, probe, route, reply_hop)
-            }
-        });
+        let Some(probe) = Probe::verify(datagram, key_of) else {
+            return Vec::new();
+        };
+        let route = match reply_hop.envelope {
+            None => Route::Direct(reply_hop.endpoint),
+            Some(_) => Route::Relayed(self.relay(probe.via)),
+        };
+        let effects = if probe.is_pong {
+            self.on_pong(now, probe, route)
+        } else {
+            self.on_ping(now, probe, route, reply_hop)
+        };
         effects.unwrap_or_default()
     }
 
@@ -90,6 +103,7 @@ impl Mesh {
     ) -> Option<Vec<Effect>> {
         let peer = self.peers.get_mut(&ping.from)?;
         let is_known_epoch = ping.epoch == peer.epoch;
+        // Do not take a source address from an old ping, which may be a replay.
         if is_known_epoch && ping.time >= peer.latest_ping {
             peer.latest_ping = ping.time;
             peer.record_source(route);
@@ -101,21 +115,26 @@ impl Mesh {
             known_epoch: peer.epoch,
             ..ping
         };
-        let pong = Effect::Send(reply_hop, pong.sign(&peer.send_key));
-        let should_ping_back =
-            (!is_known_epoch || peer.path.prefers(route)) && peer.may_ping_back(now);
-        let own_ping = should_ping_back.then(|| self.ping(now, ping.from, route));
-        Some(std::iter::once(pong).chain(own_ping.flatten()).collect())
+        let mut effects = vec![Effect::Send(reply_hop, pong.sign(&peer.send_key))];
+        // A ping in return confirms a new epoch, or tests a route that would be better.
+        if !is_known_epoch || peer.path.prefers(route) {
+            let pings_in_this_second = peer.count_ping_back(now);
+            if pings_in_this_second <= PINGS_BACK_PER_SECOND {
+                effects.extend(self.ping(now, ping.from, route));
+            }
+        }
+        Some(effects)
     }
 
+    /// Handles a pong: checks that it answers a recent ping on `route`, updates the peer's epoch,
+    /// and then records that the route works. Returns `None` if the pong is ignored.
     fn on_pong(&mut self, now: Duration, pong: Probe, route: Route) -> Option<Vec<Effect>> {
         let age = now.checked_sub(Duration::from_millis(pong.time))?;
         if age > MAX_PONG_AGE || pong.token != self.token(pong.from, pong.time, route) {
             return None;
         }
         self.mark_verified(pong.from, route);
-        // Vary the interval by peer, so that the peers are not all pinged at the same moment.
-        let next_round = now + self.interval() - self.interval() * (pong.from % 64) as u32 / 512;
+        let next_ping_at = now + self.staggered_interval(pong.from);
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
@@ -124,52 +143,72 @@ impl Mesh {
             if pong.time < peer.min_ping_time_for_new_epoch {
                 return None;
             }
-            // An epoch of 0 means that the peer had never answered, so no reset is needed.
-            effects.extend((peer.epoch != 0).then_some(Effect::Reset(pong.from)));
-            (peer.epoch, peer.latest_ping) = (pong.epoch, 0);
+            if peer.epoch != NO_EPOCH {
+                effects.push(Effect::Reset(pong.from));
+            }
+            peer.epoch = pong.epoch;
+            // The peer's ping times count from the start of its process.
+            peer.latest_ping = 0;
             peer.min_ping_time_for_new_epoch = (now + MIN_RESET_INTERVAL).as_millis() as u64;
         }
+        // The epoch is confirmed for this ping, so a pong to an earlier ping must not change it.
         peer.min_ping_time_for_new_epoch = peer.min_ping_time_for_new_epoch.max(pong.time);
         peer.record_source(route);
         // Use the route only once the peer knows this node's epoch. The peer resets when it learns
-        // the epoch, which would destroy a session that began earlier. `record_pong` returns
-        // whether the route in use has changed.
-        if pong.known_epoch == peer.own_epoch && peer.path.record_pong(route, next_round) {
-            effects.push(Effect::Rerouted(pong.from));
+        // the epoch, which would destroy a session that began earlier.
+        if pong.known_epoch == peer.own_epoch {
+            let has_route_changed = peer.path.record_pong(route, next_ping_at);
+            if has_route_changed {
+                effects.push(Effect::Rerouted(pong.from));
+            }
         }
         Some(effects)
+    }
+
+    /// The interval between pings, shortened by up to an eighth depending on the peer's ID, so that
+    /// the peers are not all pinged at the same moment.
+    fn staggered_interval(&self, peer: NodeId) -> Duration {
+        const SLOTS: u32 = 64;
+        let slot = (peer % u64::from(SLOTS)) as u32;
+        let interval = self.interval();
+        interval - interval * slot / (8 * SLOTS)
     }
 
     /// Records that the peer has answered at the route's endpoint, if the peer publishes that
     /// endpoint. All other peers lose the endpoint's verification, because an address can move to
     /// another machine.
-    fn mark_verified(&mut self, id: NodeId, route: Route) -> Option<()> {
+    fn mark_verified(&mut self, id: NodeId, route: Route) {
         let Route::Direct(Endpoint { remote, .. }) = route else {
-            return None;
+            return;
         };
-        let path = &self.peers.get(&id)?.path;
-        if path.endpoints.contains(&remote) && !path.verified.contains(&remote) {
-            for peer in self.peers.values_mut() {
-                peer.path.verified.remove(&remote);
-            }
-            self.peers.get_mut(&id)?.path.verified.insert(remote);
+        let needs_marking = self.peers.get(&id).is_some_and(|peer| {
+            peer.path.endpoints.contains(&remote) && !peer.path.verified.contains(&remote)
+        });
+        if !needs_marking {
+            return;
         }
-        Some(())
+        for peer in self.peers.values_mut() {
+            peer.path.verified.remove(&remote);
+        }
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.path.verified.insert(remote);
+        }
     }
 }
 
 impl Peer {
-    fn may_ping_back(&mut self, now: Duration) -> bool {
+    /// Counts an attempt to ping back, and returns the number of attempts in the current second.
+    fn count_ping_back(&mut self, now: Duration) -> u8 {
         let (second, count) = &mut self.pings_back;
         if *second != now.as_secs() {
             (*second, *count) = (now.as_secs(), 0);
         }
         *count = count.saturating_add(1);
-        *count <= PINGS_BACK_PER_SECOND
+        *count
     }
 
-    /// Remembers the source address of a direct probe. Only datagrams from such addresses are
-    /// relayed for this peer.
+    /// Remembers the source address of a direct ping or pong. Only datagrams from such addresses
+    /// are relayed for this peer.
     fn record_source(&mut self, route: Route) {
         let Route::Direct(endpoint) = route else {
             return;

@@ -1,7 +1,6 @@
 //! Tests how nodes find paths to their WireGuard peers, on a simulated network with NATs, delay and
 //! loss. Each host has a [`Mesh`], which pings its peers directly or through another host, a
-//! *relay*. When a peer has lost its WireGuard sessions, as after a restart, the mesh *resets* that
-//! peer: it discards its own sessions with the peer.
+//! *relay*.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +11,8 @@ use super::*;
 use crate::message::RELAY_HEADER;
 
 const STEP: Duration = Duration::from_millis(50);
+/// The port on which every host listens. A NAT maps it to a random public port.
+const PORT: u16 = 1;
 
 struct Host {
     key: PrivateKey,
@@ -21,14 +22,34 @@ struct Host {
     is_up: bool,
     /// A NAT's public port for each destination.
     mappings: BTreeMap<SocketAddr, u16>,
+    /// How often this host has discarded its sessions with a peer, because the peer had lost them.
     resets: usize,
+}
+
+impl Host {
+    /// The public port at which this host receives from `source`. A host behind NAT receives only
+    /// from an address to which it has sent.
+    fn port_open_to(&self, source: SocketAddr) -> Option<u16> {
+        if self.is_behind_nat {
+            self.mappings.get(&source).copied()
+        } else {
+            Some(PORT)
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Packet {
+    arrival: Duration,
+    from: SocketAddr,
+    to: SocketAddr,
+    datagram: Vec<u8>,
 }
 
 struct Network {
     hosts: Vec<Host>,
     now: Duration,
-    /// Each datagram with its arrival time, source and destination.
-    in_flight: VecDeque<(Duration, SocketAddr, SocketAddr, Vec<u8>)>,
+    in_flight: VecDeque<Packet>,
     delay: Duration,
     loss: f64,
     random: StdRng,
@@ -64,8 +85,12 @@ impl Network {
             random: StdRng::seed_from_u64(1),
             sent: 0,
         };
-        network.configure(|_| true);
+        network.configure_all();
         network
+    }
+
+    fn configure_all(&mut self) {
+        self.configure(|_| true);
     }
 
     /// Tells the hosts that `is_member` selects that they are the whole cluster.
@@ -74,9 +99,9 @@ impl Network {
             name: index.to_string(),
             key: host.mesh.public_key,
             endpoints: vec![if host.is_behind_nat {
-                ([10, 0, 0, 2], 1).into()
+                ([10, 0, 0, 2], PORT).into()
             } else {
-                public(index, 1)
+                public(index, PORT)
             }],
             allowed_ips: Vec::new(),
             is_server: host.is_server,
@@ -85,7 +110,7 @@ impl Network {
             .hosts
             .iter()
             .enumerate()
-            .filter(|member| is_member(member.0));
+            .filter(|(index, _)| is_member(*index));
         let peers = Vec::from_iter(members.map(peer));
         for (index, host) in self.hosts.iter_mut().enumerate() {
             if is_member(index) {
@@ -94,16 +119,24 @@ impl Network {
         }
     }
 
+    /// Sends a datagram from the host `from`. A NAT chooses a random port for each destination.
     fn send(&mut self, from: usize, to: SocketAddr, datagram: Vec<u8>) {
         let host = &mut self.hosts[from];
         let port = if host.is_behind_nat {
-            *(host.mappings.entry(to)).or_insert_with(|| self.random.random_range(2..60_000))
+            let mapping = host.mappings.entry(to);
+            *mapping.or_insert_with(|| self.random.random_range(2..60_000))
         } else {
-            1
+            PORT
         };
         self.sent += 1;
-        if !self.random.random_bool(self.loss) {
-            (self.in_flight).push_back((self.now + self.delay, public(from, port), to, datagram));
+        let is_lost = self.random.random_bool(self.loss);
+        if !is_lost {
+            self.in_flight.push_back(Packet {
+                arrival: self.now + self.delay,
+                from: public(from, port),
+                to,
+                datagram,
+            });
         }
     }
 
@@ -122,17 +155,17 @@ impl Network {
         }
     }
 
+    /// Hands a datagram to the host at `to`, which handles it or relays it.
     fn deliver(&mut self, from: SocketAddr, to: SocketAddr, datagram: Vec<u8>) {
-        let is_open = |(index, host): &(usize, &mut Host)| {
-            let port = host.mappings.get(&from).copied();
-            let port = port.or((!host.is_behind_nat).then_some(1));
+        let is_recipient = |(index, host): &(usize, &mut Host)| {
+            let port = host.port_open_to(from);
             host.is_up && port.is_some_and(|port| public(*index, port) == to)
         };
-        let Some((index, host)) = self.hosts.iter_mut().enumerate().find(is_open) else {
+        let Some((index, host)) = self.hosts.iter_mut().enumerate().find(is_recipient) else {
             return;
         };
         // A relayed datagram starts with an `Envelope`, which names its sender and its recipient.
-        let (envelope, probe) = match Envelope::first(&datagram) {
+        let (reply_envelope, probe) = match Envelope::first(&datagram) {
             Some((envelope, _)) if envelope.to != host.mesh.id => {
                 if let Some(next) = host.mesh.forward(envelope, from) {
                     self.send(index, next.remote, datagram);
@@ -142,10 +175,11 @@ impl Network {
             Some((envelope, wrapped)) => (Some(envelope.reversed()), &wrapped[RELAY_HEADER..]),
             None => (None, &datagram[..]),
         };
-        let endpoint = from.into();
-        let effects = host
-            .mesh
-            .receive(self.now, probe, Hop { endpoint, envelope });
+        let reply_hop = Hop {
+            endpoint: from.into(),
+            envelope: reply_envelope,
+        };
+        let effects = host.mesh.receive(self.now, probe, reply_hop);
         self.apply(index, effects);
     }
 
@@ -164,10 +198,11 @@ impl Network {
                 self.apply(index, effects);
             }
         }
-        while let Some((_, from, to, datagram)) =
-            self.in_flight.pop_front_if(|packet| packet.0 <= self.now)
+        while let Some(packet) = self
+            .in_flight
+            .pop_front_if(|packet| packet.arrival <= self.now)
         {
-            self.deliver(from, to, datagram);
+            self.deliver(packet.from, packet.to, packet.datagram);
         }
     }
 
@@ -187,6 +222,7 @@ impl Network {
             .collect()
     }
 
+    /// The `paths` of all hosts, separated by spaces.
     fn all_paths(&self) -> String {
         Vec::from_iter((0..self.hosts.len()).map(|host| self.paths(host))).join(" ")
     }
@@ -194,12 +230,14 @@ impl Network {
 
 #[test]
 fn a_path_is_direct_if_one_end_is_reachable() {
-    // `expected` has one word for each host, in the format of `Network::paths`.
+    // `expected` has one word for each host, in the format of `Network::paths`. In `dd d0 d0`,
+    // host 0 reaches both peers directly, and hosts 1 and 2 reach each other through host 0.
     for (kinds, expected) in [
         ("pp", "d d"),
         ("pn", "d d"),
         ("nn", "- -"),
         ("pnn", "dd d0 d0"),
+        // The hosts behind NAT reach each other through host 3, the only public one.
         ("nnnp", "33d 33d 33d ddd"),
     ] {
         let mut network = Network::new(kinds);
@@ -214,7 +252,8 @@ fn only_an_address_that_answers_is_verified() {
     network.run(3);
     let status = network.hosts[0].mesh.status();
     let verified = Vec::from_iter(status.into_iter().map(|peer| peer.verified));
-    assert_eq!(verified, [[public(1, 1)].into(), [].into()]);
+    // Host 1 answers at the address that it publishes. Host 2 publishes only its private address.
+    assert_eq!(verified, [[public(1, PORT)].into(), [].into()]);
 }
 
 #[test]
@@ -225,14 +264,17 @@ fn a_dead_relay_is_replaced_and_a_new_nat_mapping_is_learned() {
     let relay: usize = network.paths(2)[2..].parse().unwrap();
     network.hosts[relay].is_up = false;
     network.run(7);
-    let other = 1 - relay;
+    let other_relay = if relay == 0 { 1 } else { 0 };
     for host in [2, 3] {
-        assert_eq!(network.paths(host)[2..], other.to_string());
+        assert_eq!(network.paths(host)[2..], other_relay.to_string());
     }
+    // Host 2's NAT forgets its mappings. The remaining relay must learn the new port.
     network.hosts[2].mappings.clear();
     network.run(3);
-    let mapped = public(2, network.hosts[2].mappings[&public(other, 1)]);
-    let hop = network.hosts[other].mesh.hop(network.hosts[2].mesh.id);
+    let mapped = public(2, network.hosts[2].mappings[&public(other_relay, PORT)]);
+    let hop = network.hosts[other_relay]
+        .mesh
+        .hop(network.hosts[2].mesh.id);
     assert_eq!(hop.unwrap().endpoint.remote, mapped);
 }
 
@@ -246,6 +288,7 @@ fn paths_hold_under_delay_and_loss_at_a_low_rate_of_probes() {
         network.run(1);
         assert_eq!(network.all_paths(), "dd d0 d0");
     }
+    // All hosts together send fewer than 15 datagrams a second.
     assert!(network.sent - sent < 300 * 15, "{}", network.sent - sent);
 }
 
@@ -253,8 +296,9 @@ fn paths_hold_under_delay_and_loss_at_a_low_rate_of_probes() {
 fn a_restarted_peer_is_reset_once() {
     let mut network = Network::new("pnn");
     network.run(3);
+    // Host 1 restarts. Each of the other two hosts must reset it exactly once.
     network.hosts[1].mesh = Mesh::new(network.hosts[1].key.clone());
-    network.configure(|_| true);
+    network.configure_all();
     network.run(3);
     assert_eq!(network.all_paths(), "dd d0 d0");
     assert_eq!(
@@ -269,8 +313,9 @@ fn a_deleted_node_is_neither_answered_nor_relayed() {
     network.run(3);
     network.configure(|host| host != 2);
     network.run(10);
+    // Hosts 0 and 1 now have one peer each. Host 2 still knows both of them, but gets no answer.
     assert_eq!(network.all_paths(), "d d --");
-    network.configure(|_| true);
+    network.configure_all();
     network.run(5);
     assert_eq!(network.all_paths(), "dd d0 d0");
     assert_eq!(
@@ -284,6 +329,7 @@ fn a_control_plane_server_is_preferred_as_relay_once_it_is_up() {
     let mut network = Network::new("psnn");
     network.hosts[1].is_up = false;
     network.run(3);
+    // Host 2 reaches host 3 through host 0 at first, and later through the server, host 1.
     assert_eq!(network.paths(2), "d-0");
     network.hosts[1].is_up = true;
     network.run(15);
@@ -296,14 +342,16 @@ fn a_datagram_with_a_forged_sender_is_not_relayed() {
     network.run(3);
     let [from, to] = [1, 2].map(|host| network.hosts[host].mesh.id);
     let forwards = |source| network.hosts[0].mesh.forward(Envelope { from, to }, source);
-    assert_eq!(forwards(public(1, 1)), Some(public(2, 1).into()));
-    assert_eq!(forwards(public(9, 1)), None);
+    assert_eq!(forwards(public(1, PORT)), Some(public(2, PORT).into()));
+    let stranger = public(9, PORT);
+    assert_eq!(forwards(stranger), None);
 }
 
 #[test]
 fn a_replayed_pong_keeps_no_path_alive() {
     let mut network = Network::new("pp");
     network.delay = STEP;
+    // Record the traffic, and replay it after host 1 has been down for 20 seconds.
     let mut recorded = Vec::new();
     while network.now < Duration::from_secs(3) {
         network.step();
@@ -311,8 +359,8 @@ fn a_replayed_pong_keeps_no_path_alive() {
     }
     network.hosts[1].is_up = false;
     network.run(20);
-    for (_, from, to, datagram) in recorded {
-        network.deliver(from, to, datagram);
+    for packet in recorded {
+        network.deliver(packet.from, packet.to, packet.datagram);
     }
     assert_eq!(network.paths(0), "-");
 }
@@ -327,5 +375,6 @@ fn a_peer_with_a_low_order_key_is_rejected() {
         allowed_ips: Vec::new(),
         is_server: false,
     };
-    assert_eq!(Mesh::new(PrivateKey::generate()).configure(&[weak]), []);
+    let accepted = Mesh::new(PrivateKey::generate()).configure(&[weak]);
+    assert_eq!(accepted, []);
 }

@@ -14,12 +14,14 @@ use parking_lot::Mutex;
 use crate::config;
 use crate::keys::{NodeId, PrivateKey, PublicKey};
 
+/// The low bits of a session index, which `boringtun` chooses.
+const SESSION_BITS: u32 = 8;
+
 pub(super) struct Peer {
     pub id: NodeId,
     pub tunnel: Mutex<Tunn>,
     key: PublicKey,
     /// The upper 24 bits of the indexes that identify this peer's sessions in WireGuard messages.
-    /// `boringtun` chooses the lower 8.
     index: u32,
 }
 
@@ -70,14 +72,23 @@ impl Peers {
     }
 
     fn add(&mut self, key: PublicKey) {
-        let mut indexes = std::iter::repeat_with(|| caravel_host::random::value::<u32>() >> 8);
+        let mut indexes =
+            std::iter::repeat_with(|| caravel_host::random::value::<u32>() >> SESSION_BITS);
         let index = indexes
             .find(|index| !self.by_index.contains_key(index))
             .unwrap_or_default();
         let (own, limiter) = (self.private_key.0.clone(), Some(self.limiter.clone()));
+        let (preshared_key, keepalive) = (None, None);
         let peer = Arc::new(Peer {
             id: key.id(),
-            tunnel: Mutex::new(Tunn::new(own, key.0.into(), None, None, index, limiter)),
+            tunnel: Mutex::new(Tunn::new(
+                own,
+                key.0.into(),
+                preshared_key,
+                keepalive,
+                index,
+                limiter,
+            )),
             key,
             index,
         });
@@ -115,6 +126,6 @@ impl Peers {
             Packet::PacketCookieReply(cookie) => cookie.receiver_idx,
             Packet::PacketData(data) => data.receiver_idx,
         };
-        self.by_index.get(&(index >> 8)).cloned()
+        self.by_index.get(&(index >> SESSION_BITS)).cloned()
     }
 }

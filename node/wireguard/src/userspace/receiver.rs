@@ -45,7 +45,8 @@ impl<'a> Decrypter<'a> {
             for (message, reply_hop) in batch {
                 self.decrypt(message, *reply_hop);
             }
-            let packets = &mut self.packets[..std::mem::take(&mut self.count)];
+            let packets = &mut self.packets[..self.count];
+            self.count = 0;
             // The write fails while the link is down, or if the kernel rejects a packet.
             _ = (self.device.tun).send_multiple(&mut self.bursts, packets, VIRTIO_NET_HDR_LEN);
         }
@@ -55,12 +56,14 @@ impl<'a> Decrypter<'a> {
     /// only so that `?` can drop the message.
     fn decrypt(&mut self, message: &[u8], reply_hop: Hop) -> Option<()> {
         let (port, source) = (&self.underlay.port, Some(reply_hop.endpoint.remote.ip()));
+        // Step 1: parse the message, and apply the rate limits for handshakes.
         let parsed = match self
             .device
             .limiter
             .verify_packet(source, message, &mut self.scratch)
         {
             Ok(parsed) => parsed,
+            // There are too many handshakes, so the sender must prove its address with a cookie.
             Err(TunnResult::WriteToNetwork(cookie)) => {
                 port.send_one(reply_hop, cookie);
                 return None;
@@ -72,6 +75,7 @@ impl<'a> Decrypter<'a> {
         {
             return None;
         }
+        // Step 2: find the sender, and let the sender's tunnel process the message.
         let peer = self.device.peers.read().sender(&parsed)?;
         let result = peer
             .tunnel
@@ -80,16 +84,18 @@ impl<'a> Decrypter<'a> {
         let (packet, inner_source): (_, IpAddr) = match result {
             TunnResult::WriteToTunnelV4(packet, ip) => (packet, ip.into()),
             TunnResult::WriteToTunnelV6(packet, ip) => (packet, ip.into()),
+            // A handshake message needs a reply, and may have completed a session.
             TunnResult::WriteToNetwork(reply) => {
                 port.send_one(reply_hop, reply);
                 return self.send_queued(&peer);
             }
+            // A data message without a packet is a keepalive, which may confirm a new session.
             TunnResult::Done if matches!(parsed, Packet::PacketData(_)) => {
                 return self.send_queued(&peer);
             }
             TunnResult::Done | TunnResult::Err(_) => return None,
         };
-        // The packet's source must be among the peer's allowed IPs.
+        // Step 3: queue the decrypted packet. Its source must be among the peer's allowed IPs.
         if self.device.peers.read().owner(inner_source)? != peer.id {
             return None;
         }
