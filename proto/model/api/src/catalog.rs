@@ -21,10 +21,10 @@ use definition::{Definition, Source, priority};
 
 /// The resource types of one store snapshot. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Catalog(Arc<Kinds>);
+pub struct Catalog(Arc<Contents>);
 
 #[derive(Debug)]
-struct Kinds {
+struct Contents {
     resource_types: Vec<ResourceTypeRef>,
     /// Indexes into `resource_types`, sorted by plural, group and version.
     by_name: Vec<u32>,
@@ -60,10 +60,10 @@ impl Catalog {
     /// Builds the catalog for these CRDs. Unchanged CRDs are reused from `before`, together with
     /// their compiled schemas. A CRD that cannot be parsed is skipped.
     pub fn with<'a>(
-        definitions: impl Iterator<Item = Stored<'a>>,
+        stored_crds: impl Iterator<Item = Stored<'a>>,
         before: Option<&Catalog>,
     ) -> Catalog {
-        let crds = definitions.filter_map(|stored| {
+        let crds = stored_crds.filter_map(|stored| {
             let known = before.and_then(|before| before.0.crds.get(stored.name));
             if let Some(known) = known.filter(|known| known.source.revision == stored.revision) {
                 return Some((stored.name.to_owned(), known.clone()));
@@ -77,6 +77,8 @@ impl Catalog {
         Catalog::of(crds.collect())
     }
 
+    /// Lists the built-in types first, and then the custom types by group, version and plural. The
+    /// version with the highest `priority` comes first, so `v1` precedes `v1beta1`.
     fn of(crds: BTreeMap<String, ParsedCrd>) -> Catalog {
         let mut resource_types: Vec<ResourceTypeRef> = KINDS
             .iter()
@@ -96,13 +98,13 @@ impl Catalog {
                 .into_iter()
                 .map(|resource_type| ResourceTypeRef::Custom(resource_type.clone())),
         );
-        let mut by_name: Vec<u32> = (0..).take(resource_types.len()).collect();
+        let mut by_name: Vec<u32> = (0..resource_types.len() as u32).collect();
         // The sort is stable, so a lookup finds a built-in type before a custom one of the same
         // name.
         by_name.sort_by(|a, b| {
             lookup_key(&resource_types[*a as usize]).cmp(&lookup_key(&resource_types[*b as usize]))
         });
-        Catalog(Arc::new(Kinds {
+        Catalog(Arc::new(Contents {
             resource_types,
             by_name,
             crds,
@@ -128,13 +130,15 @@ impl Catalog {
         plural: &str,
     ) -> Option<&ResourceTypeRef> {
         let wanted = (plural, group, version);
-        let Kinds {
+        let Contents {
             resource_types,
             by_name,
             ..
         } = &*self.0;
-        let at = by_name.partition_point(|at| lookup_key(&resource_types[*at as usize]) < wanted);
-        let resource_type = &resource_types[*by_name.get(at)? as usize];
+        // A binary search finds the first entry that is not less than `wanted`.
+        let type_at = |index: &u32| &resource_types[*index as usize];
+        let position = by_name.partition_point(|index| lookup_key(type_at(index)) < wanted);
+        let resource_type = type_at(by_name.get(position)?);
         (lookup_key(resource_type) == wanted).then_some(resource_type)
     }
 
@@ -172,10 +176,10 @@ impl Catalog {
         Some(&self.0.crds.get(name)?.definition)
     }
 
-    /// A resource type through which the objects of the CRD named `definition` can be listed and
+    /// A resource type through which the objects of the CRD named `name` can be listed and
     /// deleted, even if the CRD serves no version.
-    pub fn type_for_crd(&self, definition: &str) -> Option<ResourceTypeRef> {
-        let crd = self.0.crds.get(definition)?;
+    pub fn type_for_crd(&self, name: &str) -> Option<ResourceTypeRef> {
+        let crd = self.0.crds.get(name)?;
         match crd.resource_types.first() {
             Some(resource_type) => Some(ResourceTypeRef::Custom(resource_type.clone())),
             None => {
@@ -193,7 +197,8 @@ impl Catalog {
                 // A CRD's storage version need not be served, so take its first served version.
                 Some(custom) => {
                     let mut versions = custom.definition.spec.versions.iter();
-                    versions.position(|version| version.served) == Some(custom.version)
+                    let first_served_index = versions.position(|version| version.served);
+                    first_served_index == Some(custom.version)
                 }
             })
     }
@@ -208,6 +213,11 @@ fn lookup_key(resource_type: &ResourceType) -> (&str, &str, &str) {
 }
 
 impl ParsedCrd {
+    /// Builds the entry of a CRD that is new or was written again. `before` is its previous entry.
+    ///
+    /// `source.since` is the revision at which the CRD's current generation was first seen. For
+    /// example, if the spec is written at revision 7 and only the status at revision 9, `since`
+    /// stays 7.
     fn new(definition: Definition, stored: &Stored<'_>, before: Option<&ParsedCrd>) -> ParsedCrd {
         let same_generation = before.filter(|before| {
             let (old, new) = (&before.definition.metadata, &definition.metadata);
@@ -326,6 +336,7 @@ mod tests {
                 ResourceTypeRef::Custom(resource_type) => resource_type.clone(),
                 ResourceTypeRef::BuiltIn(_) => unreachable!("the type is a custom resource"),
             };
+        // The CRD is written again, with the same generation.
         let touched = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 9)],
             Some(&first),

@@ -48,6 +48,7 @@ const PARTS: &[&[ResourceType]] = &[
 /// Every built-in kind in every served version. A group's preferred version comes first.
 pub static KINDS: &[&ResourceType] = &concatenate::<{ count(PARTS) }>(PARTS);
 
+/// The total number of rows. The loops here use `while`, because they run at compile time.
 const fn count(parts: &[&[ResourceType]]) -> usize {
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
@@ -57,9 +58,11 @@ const fn count(parts: &[&[ResourceType]]) -> usize {
     count
 }
 
+/// Flattens `parts` into one array of `N` rows.
 const fn concatenate<const N: usize>(
     parts: &'static [&'static [ResourceType]],
 ) -> [&'static ResourceType; N] {
+    // The first row is only a placeholder. The loop overwrites every element.
     let mut resource_types = [&parts[0][0]; N];
     let (mut part, mut index, mut next) = (0, 0, 0);
     while part < parts.len() {
@@ -129,6 +132,17 @@ impl PartialEq<(&str, &str)> for Storage {
 
 /// One kind in one API version. To own a resource type instead of borrowing it, use a
 /// [`ResourceTypeRef`].
+///
+/// A kind may be served in several versions, but is stored in only one, its *storage version*. A
+/// built-in version with a `conversion` has no Rust type of its own, and uses that of the storage
+/// version:
+///
+/// ```text
+/// this type                 conversion   storage_type()   typed_version()
+/// apps/v1 Deployment        None         itself           itself
+/// apps/v1beta2 Deployment   Some         apps/v1          apps/v1
+/// events.k8s.io/v1 Event    None         core/v1          itself
+/// ```
 #[derive(Debug)]
 pub struct ResourceType {
     pub group: Text,
@@ -192,6 +206,7 @@ impl ResourceType {
         if let Some(custom) = &self.custom {
             return self.version == custom.storage_version();
         }
+        // Any other type is the storage version if its store keys have its own group and plural.
         let key_group = if self.group.is_empty() {
             "core"
         } else {

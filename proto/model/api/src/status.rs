@@ -1,6 +1,7 @@
 //! API errors: the code, reason and message of a `metav1.Status`, in upstream's wording.
 //!
-//! Follows `k8s.io/apimachinery/pkg/api/errors`. Clients act on code and reason; people read the message.
+//! Follows `k8s.io/apimachinery/pkg/api/errors`. Clients act on the code and the reason, and people
+//! read the message.
 
 pub mod field;
 
@@ -35,21 +36,23 @@ impl ApiError {
         }
     }
 
-    fn with_object(mut self, group: &str, resource: &str, name: &str) -> Self {
+    /// As upstream, most errors pass the resource's plural as `kind`, such as `pods`.
+    fn with_object(mut self, group: &str, kind: &str, name: &str) -> Self {
         let details = self.details.get_or_insert_default();
         details.group = non_empty(group);
-        details.kind = non_empty(resource);
+        details.kind = non_empty(kind);
         details.name = non_empty(name);
         self
     }
 
-    fn retry_after(mut self, seconds: i32) -> Self {
-        self.details.get_or_insert_default().retry_after_seconds =
-            Some(seconds).filter(|seconds| *seconds > 0);
+    /// Zero seconds means that there is no `Retry-After`.
+    fn with_retry_after(mut self, seconds: i32) -> Self {
+        let details = self.details.get_or_insert_default();
+        details.retry_after_seconds = (seconds > 0).then_some(seconds);
         self
     }
 
-    fn cause(mut self, reason: &str, message: impl Into<String>, field: &str) -> Self {
+    fn with_cause(mut self, reason: &str, message: impl Into<String>, field: &str) -> Self {
         let cause = StatusCause {
             reason: non_empty(reason),
             message: Some(message.into()),
@@ -126,10 +129,11 @@ impl ApiError {
         message: impl Into<String>,
         causes: impl IntoIterator<Item = (String, String)>,
     ) -> Self {
-        causes.into_iter().fold(
-            Self::new(409, "Conflict", message),
-            |error, (message, field)| error.cause("FieldManagerConflict", message, &field),
-        )
+        let mut error = Self::new(409, "Conflict", message);
+        for (cause_message, field) in causes {
+            error = error.with_cause("FieldManagerConflict", cause_message, &field);
+        }
+        error
     }
 
     pub fn invalid(resource_type: &ResourceType, name: &str, errors: &FieldErrors) -> Self {
@@ -143,10 +147,12 @@ impl ApiError {
             qualified(group, kind),
             errors.message()
         );
-        let error = Self::new(422, "Invalid", message).with_object(group, kind, name);
-        errors.iter().fold(error, |error, field| {
-            error.cause(field.kind.cause(), field.body(), &field.path)
-        })
+        let mut invalid = Self::new(422, "Invalid", message).with_object(group, kind, name);
+        for field_error in errors.iter() {
+            let reason = field_error.kind.cause();
+            invalid = invalid.with_cause(reason, field_error.body(), &field_error.path);
+        }
+        invalid
     }
 
     /// An admission denial: `pods "x" is forbidden: <why>`.
@@ -200,6 +206,7 @@ impl ApiError {
             "Forbidden",
             format!("forbidden: User {user:?} cannot {verb} path {path:?}"),
         );
+        // Upstream sends an empty `details` object with this error.
         error.details = Some(Box::default());
         error
     }
@@ -223,27 +230,30 @@ impl ApiError {
 
     /// The error for a read at a revision that this server has not reached yet.
     pub fn too_new(requested: crate::Revision, current: crate::Revision) -> Self {
+        let retry_after_seconds = 1;
         Self::timeout(
             format!("Too large resource version: {requested}, current: {current}"),
-            1,
+            retry_after_seconds,
         )
-        .cause("ResourceVersionTooLarge", "Too large resource version", "")
+        .with_cause("ResourceVersionTooLarge", "Too large resource version", "")
     }
 
     pub fn timeout(message: impl std::fmt::Display, retry_after_seconds: i32) -> Self {
-        Self::new(504, "Timeout", format!("Timeout: {message}")).retry_after(retry_after_seconds)
+        Self::new(504, "Timeout", format!("Timeout: {message}"))
+            .with_retry_after(retry_after_seconds)
     }
 
     /// A write that may or may not have been committed.
     pub fn timeout_unknown() -> Self {
+        let no_retry_after = 0;
         Self::timeout(
             "the outcome of the write is unknown; it may have been committed",
-            0,
+            no_retry_after,
         )
     }
 
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: i32) -> Self {
-        Self::new(429, "TooManyRequests", message).retry_after(retry_after_seconds)
+        Self::new(429, "TooManyRequests", message).with_retry_after(retry_after_seconds)
     }
 
     pub fn too_large(message: impl std::fmt::Display) -> Self {
@@ -300,13 +310,13 @@ impl ApiError {
             "InternalError",
             format!("Internal error occurred: {why}"),
         )
-        .cause("", why.to_string(), "")
+        .with_cause("", why.to_string(), "")
     }
 
     /// A transient failure that changed nothing. It sets `Retry-After`, so client-go retries
     /// automatically, even for writes.
     pub fn unavailable(message: impl Into<String>) -> Self {
-        Self::new(503, "ServiceUnavailable", message).retry_after(1)
+        Self::new(503, "ServiceUnavailable", message).with_retry_after(1)
     }
 
     /// A disk is full. Kubernetes returns etcd's "mvcc: database space exceeded" as a 500. In

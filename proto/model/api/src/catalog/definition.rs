@@ -174,7 +174,7 @@ impl Definition {
         let versions = self.spec.versions.iter().enumerate();
         versions
             .filter(|(_, version)| version.served)
-            .map(|(at, _)| Arc::new(self.resource_type(at, source)))
+            .map(|(index, _)| Arc::new(self.resource_type(index, source)))
             .collect()
     }
 
@@ -194,13 +194,13 @@ impl Definition {
     /// The type of the storage version, for accessing objects when no version is served. `None` if
     /// the CRD cannot have objects of its own.
     pub(crate) fn storage_version_type(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
-        let at = self
+        let index = self
             .spec
             .versions
             .iter()
             .position(|version| version.storage)?;
         self.has_own_objects()
-            .then(|| self.resource_type(at, source))
+            .then(|| self.resource_type(index, source))
     }
 
     fn resource_type(self: &Arc<Self>, version_index: usize, source: &Source) -> ResourceType {
@@ -235,9 +235,9 @@ impl Definition {
             verbs: VERBS,
             subresources: match (has_status, has_scale) {
                 (false, false) => &[],
-                (true, false) => &SUBRESOURCES[..1],
-                (false, true) => &SUBRESOURCES[1..],
-                (true, true) => &SUBRESOURCES,
+                (true, false) => &[STATUS_SUBRESOURCE],
+                (false, true) => &[SCALE_SUBRESOURCE],
+                (true, true) => &[STATUS_SUBRESOURCE, SCALE_SUBRESOURCE],
             },
             storage: Storage {
                 group: text(&self.spec.group),
@@ -275,18 +275,16 @@ const TERMINATING_VERBS: &[&str] = &["delete", "deletecollection", "get", "list"
 /// discovered resource would find each object twice.
 const SINGLE_OBJECT_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const SUBRESOURCES: [Subresource; 2] = [
-    Subresource {
-        name: "status",
-        verbs: &["get", "patch", "update"],
-        kind: None,
-    },
-    Subresource {
-        name: "scale",
-        verbs: &["get", "patch", "update"],
-        kind: Some(("autoscaling", "v1", "Scale")),
-    },
-];
+const STATUS_SUBRESOURCE: Subresource = Subresource {
+    name: "status",
+    verbs: &["get", "patch", "update"],
+    kind: None,
+};
+const SCALE_SUBRESOURCE: Subresource = Subresource {
+    name: "scale",
+    verbs: &["get", "patch", "update"],
+    kind: Some(("autoscaling", "v1", "Scale")),
+};
 
 /// The name of a custom resource's schema in OpenAPI documents, such as
 /// `com.example.stable.v1.CronTab`.
@@ -497,7 +495,7 @@ pub fn priority(version: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let Ok(major) = major.parse() else {
         return other();
     };
-    let (stage, minor) = if rest.is_empty() {
+    let (stability, minor) = if rest.is_empty() {
         return (3, major, 0, std::cmp::Reverse(String::new()));
     } else if let Some(minor) = rest.strip_prefix("beta") {
         (2, minor)
@@ -507,7 +505,7 @@ pub fn priority(version: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
         return other();
     };
     match minor.parse() {
-        Ok(minor) => (stage, major, minor, std::cmp::Reverse(String::new())),
+        Ok(minor) => (stability, major, minor, std::cmp::Reverse(String::new())),
         Err(_) => other(),
     }
 }

@@ -160,9 +160,9 @@ fn storage_version_hash(resource_type: &ResourceType) -> String {
     base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
-/// The aggregated document at `/api` if `core` is set, and otherwise at `/apis`. `version` is `v2`
-/// or `v2beta1`.
-pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
+/// The aggregated document at `/api` if `core` is set, and otherwise at `/apis`. `format_version`
+/// is `v2` or `v2beta1`.
+pub fn aggregated(catalog: &Catalog, core: bool, format_version: &str) -> Value {
     let groups = if core { vec![""] } else { groups(catalog) };
     let items: Vec<Value> = groups
         .into_iter()
@@ -185,7 +185,7 @@ pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
             json!({"metadata": metadata, "versions": versions})
         })
         .collect();
-    json!({"kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {}, "items": items})
+    json!({"kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{format_version}"), "metadata": {}, "items": items})
 }
 
 fn aggregated_resource(resource_type: &ResourceType) -> Value {

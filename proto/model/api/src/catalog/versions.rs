@@ -21,7 +21,7 @@ pub mod ingress;
 /// # Errors
 /// The object cannot be converted, for example because an annotation has malformed JSON.
 pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), ConversionError> {
-    let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) else {
+    let (Some(conversion), Value::Object(members)) = (conversion_of(resource_type), object) else {
         return Ok(());
     };
     (conversion.to_storage)(members)?;
@@ -31,7 +31,7 @@ pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<()
 
 /// Converts a stored object to `resource_type`'s version.
 pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
-    if let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) {
+    if let (Some(conversion), Value::Object(members)) = (conversion_of(resource_type), object) {
         (conversion.from_storage)(members);
         set_type_meta(resource_type, members);
     }
@@ -54,17 +54,19 @@ pub fn warning(resource_type: &ResourceType) -> Option<String> {
     ))
 }
 
-fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
-    match resource_type.conversion {
-        // Among the built-in types, only the Event of `events.k8s.io/v1` is stored in another
-        // version and yet has no `conversion`. Custom resources are not converted here.
-        None if resource_type.is_stored()
-            && !resource_type.is_storage_version()
-            && resource_type.custom.is_none() =>
-        {
-            Some(&events::V1)
-        }
-        conversion => conversion,
+fn conversion_of(resource_type: &ResourceType) -> Option<&'static Conversion> {
+    if resource_type.conversion.is_some() {
+        return resource_type.conversion;
+    }
+    // Among the built-in types, only the Event of `events.k8s.io/v1` is stored in another version
+    // and yet has no `conversion`. Custom resources are not converted here.
+    let is_events_v1 = resource_type.is_stored()
+        && !resource_type.is_storage_version()
+        && resource_type.custom.is_none();
+    if is_events_v1 {
+        Some(&events::V1)
+    } else {
+        None
     }
 }
 
@@ -101,10 +103,9 @@ mod tests {
                 to_storage(resource_type, &mut object).unwrap();
                 from_storage(resource_type, &mut object);
                 let is_converted = !resource_type.is_storage_version();
-                assert_eq!(
-                    object["apiVersion"] == resource_type.api_version(),
-                    is_converted
-                );
+                // The objects start without an `apiVersion`, so only a conversion can set it.
+                let has_api_version = object["apiVersion"] == resource_type.api_version();
+                assert_eq!(has_api_version, is_converted);
             }
         }
     }

@@ -12,6 +12,8 @@
 //! }
 //! ```
 //!
+//! The macro ignores the string after `in`.
+//!
 //! `stored` gives the group and plural in the datastore's keys. The body of an `own` subresource is
 //! the object itself, and the body of an `other` subresource has the given kind. A `review` is a
 //! kind that can only be created, and is never stored.

@@ -10,8 +10,8 @@
 //! }
 //! ```
 //!
-//! A block starts with the module in `k8s_openapi::api`, the version and the API group. The name
-//! after `in` is not used.
+//! A block starts with the module in `k8s_openapi::api`, the version and the API group. The macro
+//! ignores the string after `in`.
 //!
 //! A `kind` gives its plural, singular, scope, short names, categories, verbs, storage and
 //! subresources. `stored` names the group and the plural in the kind's store keys. An `own`
@@ -45,10 +45,15 @@ pub(super) const SCALE: (&str, &str, &str) = ("autoscaling", "v1", "Scale");
 
 /// Defines a file's `RESOURCE_TYPES`, and implements [`Kind`] for each stored type.
 macro_rules! kinds {
-    ($( $module:ident $version:ident $group:literal in $dir:literal {
-        $( kind $Kind:ident $plural:literal $singular:literal $scope:ident [$($short:literal)*] [$($category:literal)*] $verbs:ident
-           stored($stored_group:literal, $stored_plural:literal)
-           { $( own $own:literal $own_verbs:ident )* $( other $other:literal $other_verbs:ident $other_kind:expr ;)* } )*
+    ($( $module:ident $version:ident $group:literal in $ignored:literal {
+        $(
+            kind $Kind:ident $plural:literal $singular:literal $scope:ident
+            [$($short:literal)*] [$($category:literal)*] $verbs:ident
+            stored($stored_group:literal, $stored_plural:literal) {
+                $( own $own:literal $own_verbs:ident )*
+                $( other $other:literal $other_verbs:ident $other_kind:expr ;)*
+            }
+        )*
         $( review $Review:ident $review_plural:literal $review_singular:literal $review_scope:ident )*
     } )*) => {
         pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$(

@@ -15,12 +15,12 @@ use crate::catalog::versions::{autoscaling as hpa, beta, ingress};
 
 /// Defines `RESOURCE_TYPES` with one row for each older version.
 macro_rules! older {
-    ($( $stored:ident $kind:literal { $( $module:literal $version:literal $group:literal $conversion:path; )* } )*) => {
+    ($( $module:ident $kind:literal { $( $schema_group:literal $version:literal $group:literal $conversion:path; )* } )*) => {
         pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$($(
-            find_kind(super::$stored::RESOURCE_TYPES, $kind).older(
+            find_kind(super::$module::RESOURCE_TYPES, $kind).older(
                 $group,
                 $version,
-                concat!("io.k8s.api.", $module, ".", $version, ".", $kind),
+                concat!("io.k8s.api.", $schema_group, ".", $version, ".", $kind),
                 &$conversion,
             ),
         )*)*];

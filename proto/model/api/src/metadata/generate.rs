@@ -24,11 +24,8 @@ pub fn name(base: &str) -> String {
 /// name.
 pub fn event_name(object: &str, nonce: impl std::fmt::LowerHex) -> String {
     let name = format!("{object}.{nonce:x}");
-    if crate::values::names::dns_subdomain(&name).is_empty() {
-        name
-    } else {
-        uuid()
-    }
+    let problems = crate::values::names::dns_subdomain(&name);
+    if problems.is_empty() { name } else { uuid() }
 }
 
 /// Random characters that are safe in any name.
@@ -74,6 +71,7 @@ mod tests {
     fn generated_names_fit_in_63_characters_and_have_no_vowels() {
         assert!(name("web-").starts_with("web-") && name("web-").len() == 9);
         assert_eq!(name(&"x".repeat(80)).len(), 63);
+        // `é` takes two bytes, so 29 of them fit in the prefix.
         assert_eq!(name(&"é".repeat(40)).chars().count(), 29 + 5);
         assert!(!suffix(200).contains(['a', 'e', 'i', 'o', 'u', '0', '1', '3']));
         assert_eq!(uid().len(), 36);

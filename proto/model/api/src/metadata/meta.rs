@@ -102,11 +102,13 @@ impl Encoded {
         let (meta, version_slot) = read(&json)?;
         let slot = match version_slot {
             VersionSlot::Text(range) => range,
+            // Replace a value such as `null` by `""`. The slot is between the new quotes.
             VersionSlot::Other(range) => {
                 let start = range.start + 1;
                 json.splice(range, *b"\"\"");
                 start..start
             }
+            // Insert the field first in `metadata`, with a comma if other fields follow.
             VersionSlot::Missing { open, empty } => {
                 let insert: &[u8] = if empty {
                     br#""resourceVersion":"""#
@@ -138,7 +140,8 @@ impl Encoded {
     /// Like [`Self::at`], but returns a whole `Encoded`, whose slot covers the new digits.
     pub fn stamped(&self, revision: Revision) -> Encoded {
         let json = self.at(revision);
-        let end = self.slot.start + json.len() - (self.json.len() - self.slot.len());
+        let bytes_outside_slot = self.json.len() - self.slot.len();
+        let end = self.slot.start + json.len() - bytes_outside_slot;
         Encoded {
             json,
             slot: self.slot.start..end,
@@ -158,6 +161,11 @@ enum VersionSlot {
     Missing { open: usize, empty: bool },
 }
 
+/// Parses the metadata and locates `resourceVersion`, in two steps:
+///
+/// 1. `TopLevel` scans the whole object. It borrows the text of `metadata`, reads `spec.nodeName`
+///    through `NodeOfSpec`, and passes over everything else with `Skip`.
+/// 2. `RawMetadata` parses that text, and borrows the text of `resourceVersion` in turn.
 fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     // Tests count how often an object is parsed.
     caravel_codec::passes::count(caravel_codec::passes::Pass::Parse);
@@ -168,6 +176,7 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     // `RawMetadata` skips unknown fields without a depth limit, so enforce serde_json's limit first.
     let _: Skip = serde_json::from_str(metadata.get())?;
     let raw_metadata: RawMetadata = serde_json::from_str(metadata.get())?;
+    // A `RawValue` is a slice of `json`, so the difference of their addresses is its offset.
     let offset = |raw: &RawValue| raw.get().as_ptr() as usize - json.as_ptr() as usize;
     let version_slot = match raw_metadata.resource_version {
         Some(raw) => {
@@ -325,9 +334,16 @@ struct MaybeText(Option<String>);
 /// `spec.nodeName`, or `None` if `spec` is not an object.
 struct NodeOfSpec(Option<String>);
 
-/// Implements `Deserialize` for a type that accepts any JSON value. `$text` builds the type from a
-/// string, `$map` builds it from an object's `nodeName` member, and all other values give
-/// `$nothing`.
+/// Implements `Deserialize` for the three types above, which accept any JSON value. `$text` builds
+/// the type from a string, `$map` builds it from an object's `nodeName` member, and all other
+/// values give `$nothing`:
+///
+/// ```text
+/// input                Skip   MaybeText    NodeOfSpec
+/// "n1"                 Skip   Some("n1")   None
+/// {"nodeName": "n1"}   Skip   None         Some("n1")
+/// 7                    Skip   None         None
+/// ```
 macro_rules! any_value {
     ($Target:ident, $nothing:expr, text: $text:expr, map: $map:expr) => {
         impl<'de> Deserialize<'de> for $Target {
@@ -355,25 +371,27 @@ macro_rules! any_value {
                         Ok($nothing)
                     }
                     fn visit_str<E>(self, text: &str) -> Result<$Target, E> {
-                        let keep: fn(&str) -> $Target = $text;
-                        Ok(keep(text))
+                        let from_text: fn(&str) -> $Target = $text;
+                        Ok(from_text(text))
                     }
                     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<$Target, A::Error> {
                         while seq.next_element::<Skip>()?.is_some() {}
                         Ok($nothing)
                     }
                     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<$Target, A::Error> {
-                        let mut found = None;
+                        let mut node_name = None;
                         while let Some(name) = map.next_key::<MemberName>()? {
                             match name {
-                                MemberName::NodeName => found = map.next_value::<MaybeText>()?.0,
+                                MemberName::NodeName => {
+                                    node_name = map.next_value::<MaybeText>()?.0
+                                }
                                 _ => {
                                     map.next_value::<Skip>()?;
                                 }
                             }
                         }
-                        let keep: fn(Option<String>) -> $Target = $map;
-                        Ok(keep(found))
+                        let from_node_name: fn(Option<String>) -> $Target = $map;
+                        Ok(from_node_name(node_name))
                     }
                 }
                 deserializer.deserialize_any(Any)

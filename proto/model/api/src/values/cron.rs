@@ -90,6 +90,11 @@ impl Schedule {
             .year()
             .saturating_add(MAX_SEARCH_YEARS);
         // The UTC offset is constant up to the next transition, so search one such span at a time.
+        // For example, New York set its clocks back from 02:00 to 01:00 on 4 November 2012. After
+        // the run of `0 1 * * *` at 01:00 that day, the search takes two rounds:
+        //
+        //   offset -04:00, from 01:00:01 until 02:00: no match
+        //   offset -05:00, from 01:00:00: the second run at 01:00
         loop {
             let offset = self.zone.to_offset(from);
             let transition = self
@@ -101,7 +106,10 @@ impl Schedule {
             if let Some(found) = fields.next(offset.to_datetime(from), until, last_year) {
                 return offset.to_timestamp(found).ok();
             }
-            from = transition.filter(|at| self.zone.to_datetime(*at).year() <= last_year)?;
+            from = transition?;
+            if self.zone.to_datetime(from).year() > last_year {
+                return None;
+            }
         }
     }
 
@@ -110,6 +118,7 @@ impl Schedule {
         let Times::Every(seconds) = self.times else {
             return latest_by(|at| self.next(at), after, until);
         };
+        // The runs of `@every` are evenly spaced, so a division finds the last one.
         let first = self.next(after).filter(|first| *first <= until)?;
         let later_runs = (until.as_second() - first.as_second()) / seconds;
         Some(time::after(first, later_runs * seconds))
@@ -123,12 +132,14 @@ pub fn latest_by(
     after: Timestamp,
     until: Timestamp,
 ) -> Option<Timestamp> {
-    let next = |at: Timestamp| next(at).filter(|next| *next <= until);
-    let mut latest = next(after)?;
+    let next_in_period = |at: Timestamp| next(at).filter(|run| *run <= until);
+    let mut latest = next_in_period(after)?;
+    // Throughout the search, `latest` is the first run after `low`, and the period has no run after
+    // `high`. Once the two are a second apart, `latest` is therefore the last run.
     let (mut low, mut high) = (after.as_second(), until.as_second());
     while high - low > 1 {
         let middle = low + (high - low) / 2;
-        match Timestamp::from_second(middle).ok().and_then(next) {
+        match Timestamp::from_second(middle).ok().and_then(next_in_period) {
             Some(found) => (latest, low) = (found, middle),
             None => high = middle,
         }
@@ -137,10 +148,13 @@ pub fn latest_by(
 }
 
 impl Fields {
+    /// The first matching local time that is at or after `from`, and before `until`. It tries one
+    /// day at a time. `earliest` restricts the time of day only on the first day.
     fn next(&self, from: DateTime, until: Option<DateTime>, last_year: i16) -> Option<DateTime> {
         let (mut date, mut earliest) = (from.date(), from.time());
         while date.year() <= last_year && until.is_none_or(|until| date <= until.date()) {
             if !has(self.months, date.month()) {
+                // Skip the month: the step below then moves to the first day of the next one.
                 date = date.last_of_month();
             } else if self.has_day(date)
                 && let Some(time) = self.time(earliest)
@@ -166,13 +180,15 @@ impl Fields {
 
     /// The first time of day that matches, at or after `earliest`.
     fn time(&self, earliest: Time) -> Option<Time> {
+        // Round up to a whole minute. The minute may become 60, and then only later hours match.
         let first = (
             earliest.hour(),
             earliest.minute() + i8::from(earliest.second() > 0),
         );
         let hours = (0..24).filter(|hour| has(self.hours, *hour));
         let mut times = hours.flat_map(|hour| (0..60).map(move |minute| (hour, minute)));
-        let (hour, minute) = times.find(|at| *at >= first && has(self.minutes, at.1))?;
+        let (hour, minute) =
+            times.find(|&(hour, minute)| (hour, minute) >= first && has(self.minutes, minute))?;
         Time::new(hour, minute, 0, 0).ok()
     }
 }
@@ -240,7 +256,8 @@ fn field(text: &str, bounds: &Bounds) -> Result<u64, String> {
         .try_fold(0, |bits, range| Ok(bits | range?))
 }
 
-/// Parses `*`, `5`, `mon-fri`, `*/15` or `10-40/10`. `5/15` means `5-<max>/15`.
+/// Parses `*`, `5`, `mon-fri`, `*/15` or `10-40/10` into a bit set. The last of these sets the bits
+/// 10, 20, 30 and 40. `5/15` means `5-<max>/15`.
 fn range(text: &str, bounds: &Bounds) -> Result<u64, String> {
     let (span, step) = match text.split('/').collect::<Vec<_>>()[..] {
         [span] => (span, None),
@@ -279,6 +296,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<u64, String> {
     if step == 0 {
         return Err(format!("step of range should be a positive number: {text}"));
     }
+    // `*/2` restricts the values, so it does not count as a wildcard.
     let wildcard_bit = if is_wildcard && step == 1 {
         WILDCARD_BIT
     } else {
@@ -473,6 +491,7 @@ mod tests {
                 "{text} in {zone} after {after}"
             );
         }
+        // The last schedule has an empty list of minutes.
         for never in ["0 0 30 Feb ?", "0 0 31 Apr ?", ", * * * *"] {
             assert_eq!(
                 schedule(never, "Europe/Berlin").next(at("2012-07-09T00:00:00Z")),

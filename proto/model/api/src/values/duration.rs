@@ -32,9 +32,11 @@ pub fn nanoseconds(
     let is_numeric = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut total = 0i64;
     loop {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        let real: f64 = number.parse().or(Err(DurationError::Invalid(text)))?;
+        let number_len = rest.find(|c| !is_numeric(c)).unwrap_or(rest.len());
+        let (number, after_number) = rest.split_at(number_len);
+        let unit_len = after_number.find(is_numeric).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_len);
+        let float: f64 = number.parse().or(Err(DurationError::Invalid(text)))?;
         let scale = match unit {
             "ns" => 1,
             "us" | "µs" | "μs" => 1_000,
@@ -47,12 +49,12 @@ pub fn nanoseconds(
         };
         let part = match number.parse::<i64>() {
             Ok(whole) => whole.checked_mul(scale),
-            Err(_) => i64::try_from((real * scale as f64).round() as i128).ok(),
+            Err(_) => i64::try_from((float * scale as f64).round() as i128).ok(),
         };
         total = part
             .and_then(|part| total.checked_add(part))
             .ok_or(DurationError::Invalid(text))?;
-        rest = after;
+        rest = after_unit;
         if rest.is_empty() {
             return Ok(if text.starts_with('-') { -total } else { total });
         }

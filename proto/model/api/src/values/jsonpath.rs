@@ -2,6 +2,16 @@
 //!
 //! Follows the subset of `k8s.io/client-go/util/jsonpath` that CRDs need: fields, `['quoted']`,
 //! `[0]`, `[1:3]`, `[*]`, `..field` and `[?(@.type=="Ready")]`. Only parsing can fail.
+//!
+//! A path is a list of segments. `find` starts with the whole object, and applies each segment to
+//! all matches of the previous one:
+//!
+//! ```text
+//! .spec.ports[?(@.port>80)].name  ->  Field(spec), Field(ports), Filter(.port > 80), Field(name)
+//! ```
+//!
+//! `parse_segments` parses a name with `field`, and the contents of `[...]` with `bracket`. A
+//! `filter` in brackets contains a path of its own, and so calls `parse_segments` again.
 
 use serde_json::Value;
 
@@ -99,16 +109,8 @@ impl Segment {
                 found.extend(resolve_index(*at, items.len()).and_then(|at| items.get(at)));
             }
             (Segment::Slice(from, to), Value::Array(items)) => {
-                let bound = |at: &Option<i64>, default| {
-                    at.map_or(default, |at| {
-                        resolve_index(at, items.len()).unwrap_or(if at < 0 {
-                            0
-                        } else {
-                            items.len()
-                        })
-                    })
-                };
-                let (from, to) = (bound(from, 0), bound(to, items.len()).min(items.len()));
+                let from = from.map_or(0, |at| slice_bound(at, items.len()));
+                let to = to.map_or(items.len(), |at| slice_bound(at, items.len()));
                 found.extend(items.get(from..to.max(from)).into_iter().flatten());
             }
             (Segment::All, Value::Array(items)) => found.extend(items),
@@ -143,9 +145,19 @@ fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
 fn resolve_index(at: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
     let at = if at < 0 { at + length } else { at };
-    (0..=length)
-        .contains(&at)
-        .then(|| usize::try_from(at).ok())?
+    if at > length {
+        return None;
+    }
+    usize::try_from(at).ok()
+}
+
+/// Resolves the bound of a slice. A bound outside the array moves to the nearer end.
+fn slice_bound(at: i64, length: usize) -> usize {
+    match resolve_index(at, length) {
+        Some(index) => index,
+        None if at < 0 => 0,
+        None => length,
+    }
 }
 
 impl Filter {
@@ -185,6 +197,7 @@ fn parse_segments(mut text: &str) -> Option<Vec<Segment>> {
             continue;
         }
         text = match first {
+            // A dot is ignored at the end of the path, or before a bracket.
             '.' if text.len() == 1 => "",
             '.' if text[1..].starts_with('[') => &text[1..],
             '.' => field(&text[1..], &mut segments)?,
@@ -193,6 +206,7 @@ fn parse_segments(mut text: &str) -> Option<Vec<Segment>> {
                 segments.push(bracket(text[1..end].trim())?);
                 &text[end + 1..]
             }
+            // Only the first field may omit its dot.
             _ if segments.is_empty() => field(text, &mut segments)?,
             _ => return None,
         };
@@ -254,11 +268,11 @@ fn closing_bracket(text: &str) -> Option<usize> {
 
 /// Parses the text between `[` and `]`.
 fn bracket(text: &str) -> Option<Segment> {
-    if let Some(filter) = text
+    if let Some(condition) = text
         .strip_prefix("?(")
         .and_then(|rest| rest.strip_suffix(')'))
     {
-        return self::filter(filter.trim()).map(Segment::Filter);
+        return filter(condition.trim()).map(Segment::Filter);
     }
     if text == "*" {
         return Some(Segment::All);
@@ -266,18 +280,24 @@ fn bracket(text: &str) -> Option<Segment> {
     if let Some(Value::String(name)) = literal(text) {
         return Some(Segment::Field(name));
     }
-    let number = |text: &str| match text.trim() {
-        "" => Some(None),
-        text => text.parse().ok().map(Some),
+    let Some((from, to)) = text.split_once(':') else {
+        return text.trim().parse().ok().map(Segment::Index);
     };
-    match text.split_once(':') {
-        Some((from, to)) => Some(Segment::Slice(number(from)?, number(to)?)),
-        None => number(text)?.map(Segment::Index),
-    }
+    // A bound may be omitted, as in `[1:]`.
+    let parse_bound = |text: &str| match text.trim() {
+        "" => Ok(None),
+        digits => digits.parse::<i64>().map(Some),
+    };
+    Some(Segment::Slice(
+        parse_bound(from).ok()?,
+        parse_bound(to).ok()?,
+    ))
 }
 
+/// Parses a filter without its `?(` and `)`, such as `@.port>80` or `@.name`.
 fn filter(text: &str) -> Option<Filter> {
     let rest = text.strip_prefix('@')?;
+    // Take the leftmost operator. If two start at the same offset, take the longer one.
     let operator = OPERATORS
         .iter()
         .filter_map(|(operator, compare)| Some((rest.find(operator)?, operator.len(), *compare)))

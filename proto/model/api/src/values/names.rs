@@ -37,7 +37,11 @@ fn is_lowercase_or_digit(byte: u8) -> bool {
 
 fn is_label(text: &str) -> bool {
     let bytes = text.as_bytes();
-    matches!((bytes.first(), bytes.last()), (Some(first), Some(last)) if is_lowercase_or_digit(*first) && is_lowercase_or_digit(*last))
+    let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
+        return false;
+    };
+    is_lowercase_or_digit(*first)
+        && is_lowercase_or_digit(*last)
         && bytes
             .iter()
             .all(|byte| is_lowercase_or_digit(*byte) || *byte == b'-')
@@ -45,7 +49,11 @@ fn is_label(text: &str) -> bool {
 
 fn is_qualified_part(text: &str) -> bool {
     let bytes = text.as_bytes();
-    matches!((bytes.first(), bytes.last()), (Some(first), Some(last)) if first.is_ascii_alphanumeric() && last.is_ascii_alphanumeric())
+    let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
+        return false;
+    };
+    first.is_ascii_alphanumeric()
+        && last.is_ascii_alphanumeric()
         && bytes
             .iter()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))

@@ -57,7 +57,7 @@ impl Quantity {
             return Err(BadQuantity);
         }
         let (base, exponent, format) = scale(suffix)?;
-        let nanos = product(whole, fraction, base, exponent);
+        let nanos = to_nanos(whole, fraction, base, exponent);
         Ok(Quantity {
             nanos: if negative { -nanos } else { nanos },
             format,
@@ -138,10 +138,11 @@ impl Quantity {
         if self.nanos == 0 {
             return "0".to_owned();
         }
-        let binary = self.format == Format::Binary
+        // A fraction, or an amount below 1Ki, is written in decimal even if it was given in binary.
+        let uses_binary_suffix = self.format == Format::Binary
             && self.nanos % NANOS_PER_UNIT == 0
             && self.nanos.abs() >= 1024 * NANOS_PER_UNIT;
-        if binary {
+        if uses_binary_suffix {
             let (mut value, mut step) = (self.nanos / NANOS_PER_UNIT, 0);
             while value % 1024 == 0 && step + 1 < BINARY.len() {
                 value /= 1024;
@@ -149,14 +150,16 @@ impl Quantity {
             }
             return format!("{value}{}", BINARY[step]);
         }
+        // `step` is an index into `DECIMAL`. For 0.5, the loop turns 500,000,000n into 500,000u
+        // and then into 500m.
         let (mut value, mut step) = (self.nanos, 0);
         while value % 1000 == 0 && step + 1 < DECIMAL.len() {
             value /= 1000;
             step += 1;
         }
+        let exponent = decimal_exponent(step);
         match self.format {
-            // Step 3 is 10^0, which is written without an exponent.
-            Format::Exponent if step != 3 => format!("{value}e{}", step as i32 * 3 - 9),
+            Format::Exponent if exponent != 0 => format!("{value}e{exponent}"),
             _ => format!("{value}{}", DECIMAL[step]),
         }
     }
@@ -184,10 +187,15 @@ impl From<Quantity> for k8s_openapi::apimachinery::pkg::api::resource::Quantity 
     }
 }
 
+/// The power of ten that the suffix `DECIMAL[step]` stands for.
+fn decimal_exponent(step: usize) -> i32 {
+    step as i32 * 3 - 9
+}
+
 /// The base and the exponent that a suffix multiplies by, and the suffix's family.
 fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
     if let Some(step) = DECIMAL.iter().position(|name| *name == suffix) {
-        return Ok((10, step as i32 * 3 - 9, Format::Decimal));
+        return Ok((10, decimal_exponent(step), Format::Decimal));
     }
     if let Some(step) = BINARY.iter().position(|name| *name == suffix) {
         return Ok((1024, step as i32, Format::Binary));
@@ -201,18 +209,30 @@ fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
 }
 
 /// `whole.fraction * base^exponent` in billionths, rounded up, at most [`MAX_NANOS`].
-fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
+///
+/// The amount is first brought into the form `digits * 10^power_of_ten` billionths, and then
+/// multiplied out:
+///
+/// ```text
+/// input   digits      power_of_ten     result
+/// 1.5k    15          9 - 1 + 3 = 11   1,500,000,000,000
+/// 1.5Ki   15 * 1024   9 - 1 = 8        1,536,000,000,000
+/// 0.1n    1           9 - 1 - 9 = -1   1 (rounded up)
+/// ```
+fn to_nanos(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
     // The number is `digits / 10^decimal_places`. Only the first 22 significant digits are kept.
     // Further ones set `inexact`, which rounds the result up.
     let mut digits: i128 = 0;
     let (mut decimal_places, mut inexact) = (0i32, false);
     for (at, byte) in whole.bytes().chain(fraction.bytes()).enumerate() {
+        let is_in_fraction = at >= whole.len();
         if digits < 1_000_000_000_000_000_000_000 {
             digits = digits * 10 + i128::from(byte - b'0');
-            decimal_places += i32::from(at >= whole.len());
+            decimal_places += i32::from(is_in_fraction);
         } else {
             inexact |= byte != b'0';
-            decimal_places -= i32::from(at < whole.len());
+            // A digit that is dropped before the point still makes the number ten times larger.
+            decimal_places -= i32::from(!is_in_fraction);
         }
     }
     let mut power_of_ten = 9 - decimal_places;
@@ -223,6 +243,7 @@ fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
             digits = digits.saturating_mul(1024).min(i128::MAX / 1024 / 1024);
         }
     }
+    // Both loops stop as soon as the result is certain, so a huge exponent takes no time.
     while power_of_ten > 0 && digits != 0 && digits < MAX_NANOS {
         digits *= 10;
         power_of_ten -= 1;

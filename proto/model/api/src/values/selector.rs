@@ -1,7 +1,7 @@
 //! Label selectors, in string and structured form, and field selectors.
 //!
-//! Follows `k8s.io/apimachinery/pkg/labels` and `pkg/fields`. An example of the string form is `a
-//! in (x,y),!b`. An object that lacks a label satisfies `!=` and `notin` for that label.
+//! Follows `k8s.io/apimachinery/pkg/labels` and `pkg/fields`. An example of the string form is
+//! `a in (x,y),!b`. An object that lacks a label satisfies `!=` and `notin` for that label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -103,13 +103,15 @@ impl Selector {
         }
     }
 
-    /// Parses the query parameter `labelSelector`.
+    /// Parses the query parameter `labelSelector`. Each round of the loop parses one requirement
+    /// with `parse_one`, and then the comma after it.
     pub fn parse(text: &str) -> Result<Self, BadSelector> {
         let mut requirements = Vec::new();
         let mut rest = text.trim();
         while !rest.is_empty() {
-            let name = rest.trim_start_matches('!').trim_start();
-            if split_word(name).0.is_empty() && !rest.starts_with('!') {
+            // A requirement starts with a key or with `!`. `parse_one` checks the key after a `!`.
+            let (key, _) = split_word(rest.trim_start_matches('!').trim_start());
+            if key.is_empty() && !rest.starts_with('!') {
                 let wanted = if requirements.is_empty() {
                     "!, identifier, or 'end of string'"
                 } else {
@@ -230,17 +232,18 @@ impl fmt::Display for Selector {
     }
 }
 
-/// The error for an unexpected token at the start of `text`.
+/// The error for an unexpected token at the start of `text`. The token is a word, or a run of
+/// operator characters such as `===`, or else a single character.
 fn unexpected(text: &str, wanted: &str) -> BadSelector {
-    let (name, _) = split_word(text);
+    let (word, _) = split_word(text);
     let operator_length = text.chars().take_while(|c| "=!<>".contains(*c)).count();
-    let found = match (name.is_empty(), operator_length) {
-        (false, _) => name,
-        (true, 0) => {
-            text.split_at(text.chars().next().map_or(0, char::len_utf8))
-                .0
-        }
-        (true, length) => &text[..length],
+    let found = if !word.is_empty() {
+        word
+    } else if operator_length > 0 {
+        &text[..operator_length]
+    } else {
+        let first_char_length = text.chars().next().map_or(0, char::len_utf8);
+        &text[..first_char_length]
     };
     BadSelector(format!("found '{found}', expected: {wanted}"))
 }
@@ -255,7 +258,8 @@ fn split_word(text: &str) -> (&str, &str) {
     (word, rest.trim_start())
 }
 
-/// Parses the requirement at the start of `text`, and returns it with the remaining text.
+/// Parses the requirement at the start of `text`, and returns it with the remaining text. After
+/// reading the key, it tries these forms in order: `!a`, `a`, `a=1` and `a in (1,2)`.
 fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
     let (negated, text) = match text.strip_prefix('!') {
         Some(rest) => (true, rest),
@@ -282,6 +286,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
     if rest.is_empty() || rest.starts_with(',') {
         return Ok((make(Operator::Exists, BTreeSet::new()), rest));
     }
+    // A sign with one value. `==` comes before `=`, which is its prefix.
     for (sign, operator) in [
         ("==", Operator::Equals),
         ("=", Operator::Equals),
@@ -303,6 +308,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
         }
         return Ok((make(operator, BTreeSet::from([value.to_owned()])), rest));
     }
+    // Only `in` and `notin` remain, each with a list of values in parentheses.
     let (operator_text, rest) = split_word(rest);
     let operator = match operator_text {
         "in" => Operator::In,
@@ -313,9 +319,15 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
             ));
         }
     };
-    let inside = rest
+    let (values, rest) = parse_value_list(key, rest)?;
+    Ok((make(operator, values), rest))
+}
+
+/// Parses the list, such as `(1,2)`, at the start of `text`, and returns it with the rest.
+fn parse_value_list<'a>(key: &str, text: &'a str) -> Result<(BTreeSet<String>, &'a str), String> {
+    let inside = text
         .strip_prefix('(')
-        .ok_or_else(|| format!("found '{rest}', expected: '('"))?;
+        .ok_or_else(|| format!("found '{text}', expected: '('"))?;
     let (list, rest) = inside
         .split_once(')')
         .ok_or_else(|| "found '', expected: ',' or ')'".to_owned())?;
@@ -327,7 +339,7 @@ fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
         check_value(key, value)?;
         values.insert(value.to_owned());
     }
-    Ok((make(operator, values), rest.trim_start()))
+    Ok((values, rest.trim_start()))
 }
 
 fn check_value(key: &str, value: &str) -> Result<(), String> {
@@ -356,33 +368,18 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, BadSelector> {
         if term.is_empty() {
             continue;
         }
-        let characters = term.char_indices().scan(false, |escaped, (at, c)| {
-            let was_escaped = *escaped;
-            *escaped = c == '\\' && !was_escaped;
-            Some((at, c, was_escaped))
-        });
-        let operator_offset = characters
-            .filter(|(_, c, escaped)| !escaped && matches!(c, '=' | '!'))
-            .map(|(at, ..)| at)
-            .find(|at| {
-                let rest = &term[*at..];
-                rest.starts_with('=') || rest.starts_with("!=")
-            });
-        let Some(at) = operator_offset else {
+        let Some(at) = find_operator(term) else {
             return Err(BadSelector(format!(
                 "invalid selector: '{text}'; can't understand '{term}'"
             )));
         };
         let (path, rest) = term.split_at(at);
-        let (equal, value) = if let Some(value) = rest.strip_prefix("!=") {
-            (false, value)
+        let equal = !rest.starts_with("!=");
+        let has_long_operator = rest.starts_with("!=") || rest.starts_with("==");
+        let value = if has_long_operator {
+            &rest[2..]
         } else {
-            (
-                true,
-                rest.strip_prefix("==")
-                    .or_else(|| rest.strip_prefix('='))
-                    .unwrap_or(rest),
-            )
+            &rest[1..]
         };
         requirements.push(FieldRequirement {
             path: path.trim().to_owned(),
@@ -393,6 +390,22 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, BadSelector> {
     Ok(requirements)
 }
 
+/// The offset of the first `=` or `!=` that no backslash escapes.
+fn find_operator(term: &str) -> Option<usize> {
+    let mut escaped = false;
+    for (at, c) in term.char_indices() {
+        if escaped {
+            escaped = false;
+        } else if c == '\\' {
+            escaped = true;
+        } else if c == '=' || term[at..].starts_with("!=") {
+            return Some(at);
+        }
+    }
+    None
+}
+
+/// Splits `text` at each comma that no backslash escapes.
 fn split_unescaped(text: &str) -> Vec<&str> {
     let (mut terms, mut start, mut escaped) = (Vec::new(), 0, false);
     for (at, c) in text.char_indices() {

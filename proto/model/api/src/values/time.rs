@@ -50,8 +50,8 @@ pub fn micro_time(at: Timestamp) -> MicroTime {
 }
 
 /// Adds seconds to `at`. Returns `Timestamp::MAX` on overflow.
-pub fn after(at: Timestamp, seconds: i64) -> Timestamp {
-    at.checked_add(SignedDuration::from_secs(seconds))
+pub fn after(at: Timestamp, delay_seconds: i64) -> Timestamp {
+    at.checked_add(SignedDuration::from_secs(delay_seconds))
         .unwrap_or(Timestamp::MAX)
 }
 
@@ -69,6 +69,7 @@ pub fn human(seconds: i64) -> String {
     };
     match seconds {
         i64::MIN..=-2 => "<invalid>".to_owned(),
+        // Clocks may differ a little, so one second in the future counts as now.
         -1 => "0s".to_owned(),
         0..=119 => format!("{seconds}s"),
         _ if minutes < 10 => two_units(minutes, "m", seconds % 60, "s"),

@@ -1,9 +1,16 @@
 //! Converts HorizontalPodAutoscalers between `autoscaling/v2` and the older versions.
 //!
-//! v1 and v2beta1 have flat metric fields, such as `targetAverageValue` for `target.averageValue`.
+//! v2beta2 has the shape of v2. v1 and v2beta1 have flat metric fields, which `nest_metrics`
+//! converts to v2 and `flatten_metrics` converts back. A metric's *source* is the member that holds
+//! those fields, here `pods`:
+//!
+//! ```text
+//! flat: pods: {metricName: p, targetAverageValue: 1k}
+//! v2:   pods: {metric: {name: p}, target: {type: AverageValue, averageValue: 1k}}
+//! ```
+//!
 //! v1 has fields only for CPU utilization and keeps the rest in upstream's annotations, so a round
-//! trip loses nothing. v2beta2 has the shape of v2. Follows
-//! `pkg/apis/autoscaling/{v1,v2beta1,v2beta2}/conversion.go`.
+//! trip loses nothing. Follows `pkg/apis/autoscaling/{v1,v2beta1,v2beta2}/conversion.go`.
 
 use serde_json::{Map, Value, json};
 
@@ -39,9 +46,10 @@ const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 /// are never stored.
 pub const STAND_INS: [&str; 4] = [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR];
 
-/// For each metric source, such as `pods`, the fields that move in a conversion. Each is a pair of
-/// its path in v2 and its name in the older versions.
-type Moves = &'static [(&'static str, &'static [(&'static str, &'static str)])];
+/// The fields of one source that a conversion moves, as pairs of the path in v2 and the flat name.
+type Fields = &'static [(&'static str, &'static str)];
+/// The name of each source, such as `pods`, and its fields that move.
+type Moves = &'static [(&'static str, Fields)];
 
 const SPEC_MOVES: Moves = &[
     ("resource", SPEC_RESOURCE_MOVES),
@@ -74,7 +82,7 @@ const SPEC_MOVES: Moves = &[
         ],
     ),
 ];
-const SPEC_RESOURCE_MOVES: &[(&str, &str)] = &[
+const SPEC_RESOURCE_MOVES: Fields = &[
     ("target.averageUtilization", "targetAverageUtilization"),
     ("target.averageValue", "targetAverageValue"),
 ];
@@ -110,22 +118,22 @@ const STATUS_MOVES: Moves = &[
         ],
     ),
 ];
-const STATUS_RESOURCE_MOVES: &[(&str, &str)] = &[
+const STATUS_RESOURCE_MOVES: Fields = &[
     ("current.averageUtilization", "currentAverageUtilization"),
     ("current.averageValue", "currentAverageValue"),
 ];
 
 fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
-    let (mut metrics, mut current) = (
-        take_annotation(hpa, METRICS)?.unwrap_or_default(),
-        take_annotation(hpa, CURRENT_METRICS)?,
-    );
+    // `metrics` is null if its annotation is missing.
+    let mut metrics = take_annotation(hpa, METRICS)?.unwrap_or_default();
+    let mut current = take_annotation(hpa, CURRENT_METRICS)?;
     nest_metrics(metrics.as_array_mut(), SPEC_MOVES);
     nest_metrics(current.as_mut().and_then(Value::as_array_mut), STATUS_MOVES);
     let take_utilization = |hpa: &mut Members, part: &str, name: &str| {
         let percent = hpa.get_mut(part)?.as_object_mut()?.remove(name)?;
         (!percent.is_null()).then_some(percent)
     };
+    // In the spec, the CPU target is not in the annotation, so append it as a further metric.
     if let Some(percent) = take_utilization(hpa, "spec", "targetCPUUtilizationPercentage") {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
@@ -135,6 +143,8 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
         }
     }
     set(hpa, "spec", "metrics", Some(metrics));
+    // In the status, the annotation also has the CPU metric. The CPU field is therefore used only
+    // if the annotation is missing.
     let percent = take_utilization(hpa, "status", "currentCPUUtilizationPercentage");
     let current = current.or_else(|| {
         let current = json!({"averageUtilization": percent?});
@@ -148,18 +158,22 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
 
 fn v1_from_storage(hpa: &mut Members) {
     behavior_to_annotation(hpa);
+    // In the spec, the first CPU utilization target moves to v1's field, and leaves the list.
     let mut metrics = take_list(hpa, "spec", "metrics");
     let is_cpu =
         |metric: &Value| metric["type"] == "Resource" && metric["resource"]["name"] == "cpu";
-    let percent = |metric: &Value| metric["resource"]["target"]["averageUtilization"].clone();
-    let cpu = metrics
+    let target_percent =
+        |metric: &Value| metric["resource"]["target"]["averageUtilization"].clone();
+    let cpu_index = metrics
         .iter()
-        .position(|metric| is_cpu(metric) && !percent(metric).is_null());
-    let cpu = cpu.map(|at| percent(&metrics.remove(at)));
-    set(hpa, "spec", "targetCPUUtilizationPercentage", cpu);
+        .position(|metric| is_cpu(metric) && !target_percent(metric).is_null());
+    let cpu_metric = cpu_index.map(|at| metrics.remove(at));
+    let cpu_target = cpu_metric.as_ref().map(target_percent);
+    set(hpa, "spec", "targetCPUUtilizationPercentage", cpu_target);
     flatten_metrics(&mut metrics, SPEC_MOVES);
     annotate_list(hpa, METRICS, metrics);
 
+    // In the status, the last CPU metric is copied to v1's field, and also stays in the list.
     let mut current = take_list(hpa, "status", "currentMetrics");
     let percent = current
         .iter()
@@ -289,19 +303,23 @@ fn recase(value: &mut Value, case: fn(&char) -> char) {
 
 /// Nests the flat fields of older metrics into v2's `metric`, `target` and `current`.
 fn nest_metrics(metrics: Option<&mut Vec<Value>>, moves: Moves) {
-    for (name, moves, source) in sources(metrics.into_iter().flatten(), moves) {
-        let found: Vec<_> = moves
+    for (name, fields, source) in sources(metrics.into_iter().flatten(), moves) {
+        // Remove all flat fields before inserting any. In an `object` metric, `target` is both a
+        // flat field (v2's `describedObject`) and a member of v2.
+        let found: Vec<_> = fields
             .iter()
-            .filter_map(|(new, old)| Some((*new, source.remove(*old)?)))
+            .filter_map(|(v2_path, flat_name)| Some((*v2_path, source.remove(*flat_name)?)))
             .collect();
-        for (new, value) in found {
-            match new.split_once('.') {
+        for (v2_path, value) in found {
+            match v2_path.split_once('.') {
                 Some((outer, inner)) => {
                     if let Value::Object(outer) = source.entry(outer).or_insert_with(|| json!({})) {
                         outer.insert(inner.to_owned(), value);
                     }
                 }
-                None => drop(source.insert(new.to_owned(), value)),
+                None => {
+                    source.insert(v2_path.to_owned(), value);
+                }
             }
         }
         if let Some(Value::Object(target)) = source.get_mut("target") {
@@ -329,15 +347,15 @@ fn set_target_type(source: &str, target: &mut Members) {
 
 /// Flattens v2's metrics into the form of the older versions.
 fn flatten_metrics(metrics: &mut [Value], moves: Moves) {
-    for (_, moves, source) in sources(metrics.iter_mut(), moves) {
-        let found: Vec<_> = moves
+    for (_, fields, source) in sources(metrics.iter_mut(), moves) {
+        let found: Vec<_> = fields
             .iter()
-            .filter_map(|(new, old)| {
-                let value = match new.split_once('.') {
+            .filter_map(|(v2_path, flat_name)| {
+                let value = match v2_path.split_once('.') {
                     Some((outer, inner)) => source.get_mut(outer)?.as_object_mut()?.remove(inner),
-                    None => source.remove(*new),
+                    None => source.remove(*v2_path),
                 };
-                Some(((*old).to_owned(), value?))
+                Some(((*flat_name).to_owned(), value?))
             })
             .collect();
         for emptied in ["metric", "target", "current"] {
@@ -351,19 +369,13 @@ fn flatten_metrics(metrics: &mut [Value], moves: Moves) {
 fn sources<'a>(
     metrics: impl Iterator<Item = &'a mut Value>,
     moves: Moves,
-) -> impl Iterator<
-    Item = (
-        &'static str,
-        &'static [(&'static str, &'static str)],
-        &'a mut Members,
-    ),
-> {
+) -> impl Iterator<Item = (&'static str, Fields, &'a mut Members)> {
     metrics
         .filter_map(Value::as_object_mut)
         .flat_map(|metric| metric.iter_mut())
         .filter_map(move |(name, source)| {
-            let (name, moves) = moves.iter().find(|(known, _)| *known == name.as_str())?;
-            Some((*name, *moves, source.as_object_mut()?))
+            let (name, fields) = moves.iter().find(|(known, _)| *known == name.as_str())?;
+            Some((*name, *fields, source.as_object_mut()?))
         })
 }
 

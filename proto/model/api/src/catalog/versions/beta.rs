@@ -85,11 +85,11 @@ fn convert_empty_selector(
     else {
         return;
     };
-    if selector.as_object().is_some_and(|parts| {
-        parts
-            .values()
-            .all(|part| [json!({}), json!([]), Value::Null].contains(part))
-    }) {
+    let is_empty = |part: &Value| [json!({}), json!([]), Value::Null].contains(part);
+    if selector
+        .as_object()
+        .is_some_and(|parts| parts.values().all(is_empty))
+    {
         *selector = selector_with(operator_for_empty);
     } else if *selector == selector_with(operator_that_becomes_empty) {
         *selector = json!({});

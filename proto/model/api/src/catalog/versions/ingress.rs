@@ -7,17 +7,17 @@ use crate::catalog::conversion::Conversion;
 
 pub const V1BETA1: Conversion = Conversion {
     to_storage: |object| {
-        rename(object, "backend", "defaultBackend");
+        rename_in_spec(object, "backend", "defaultBackend");
         for_each_backend(object, nest);
-        paths(object).for_each(|path| {
+        for path in paths(object) {
             path.entry("pathType")
                 .or_insert("ImplementationSpecific".into());
-        });
+        }
         Ok(())
     },
     from_storage: |object| {
         for_each_backend(object, flatten);
-        rename(object, "defaultBackend", "backend");
+        rename_in_spec(object, "defaultBackend", "backend");
     },
     // The Kubernetes releases that deprecated and removed these versions.
     ended: Some(("1.19", "1.22")),
@@ -29,7 +29,7 @@ fn spec(object: &mut Members) -> Option<&mut Members> {
     object.get_mut("spec")?.as_object_mut()
 }
 
-fn rename(object: &mut Members, from: &str, to: &str) {
+fn rename_in_spec(object: &mut Members, from: &str, to: &str) {
     if let Some(spec) = spec(object)
         && let Some(value) = spec.remove(from)
     {
@@ -48,12 +48,15 @@ fn paths(object: &mut Members) -> impl Iterator<Item = &mut Members> {
 
 fn for_each_backend(object: &mut Members, change: fn(&mut Members)) {
     let default = spec(object).and_then(|spec| spec.get_mut("defaultBackend")?.as_object_mut());
-    default.into_iter().for_each(change);
+    if let Some(backend) = default {
+        change(backend);
+    }
     paths(object)
         .filter_map(|path| path.get_mut("backend")?.as_object_mut())
         .for_each(change);
 }
 
+/// Replaces `serviceName` and `servicePort` by the nested field `service`.
 fn nest(backend: &mut Members) {
     let mut service = Members::new();
     if let Some(name) = backend.remove("serviceName") {
@@ -68,6 +71,7 @@ fn nest(backend: &mut Members) {
     }
 }
 
+/// The reverse of [`nest`].
 fn flatten(backend: &mut Members) {
     let Some(service) = backend.remove("service") else {
         return;
@@ -75,8 +79,11 @@ fn flatten(backend: &mut Members) {
     let port = service
         .pointer("/port/name")
         .or(service.pointer("/port/number"));
-    for (field, value) in [("serviceName", service.get("name")), ("servicePort", port)] {
-        backend.extend(value.map(|value| (field.to_owned(), value.clone())));
+    if let Some(name) = service.get("name") {
+        backend.insert("serviceName".to_owned(), name.clone());
+    }
+    if let Some(port) = port {
+        backend.insert("servicePort".to_owned(), port.clone());
     }
 }
 

@@ -80,8 +80,7 @@ fn metric(spec: &Value, status: &Value) -> String {
         _ => return "<unknown type>".to_owned(),
     };
     let (target, current) = (&spec[source]["target"], &status[source]["current"]);
-    // The suffix omits the `r`, so that it matches both `resource` and `containerResource`.
-    let is_resource = source.ends_with("esource");
+    let is_resource = matches!(source, "resource" | "containerResource");
     let current_and_target = |field: &str| {
         let amount = |value: &Value, missing: &str| match value {
             Value::String(text) => text.clone(),

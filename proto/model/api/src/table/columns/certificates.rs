@@ -35,8 +35,12 @@ const SIGNING_REQUEST: Printer = Printer {
                 .find(has_condition)
                 .unwrap_or("Pending"),
         ];
-        state.extend(Some("Failed").filter(has_condition));
-        state.extend((!text_at(object, "status.certificate").is_empty()).then_some("Issued"));
+        if has_condition(&"Failed") {
+            state.push("Failed");
+        }
+        if !text_at(object, "status.certificate").is_empty() {
+            state.push("Issued");
+        }
         let lifetime = value_at(object, "spec.expirationSeconds").as_i64();
         vec![
             name(object),

@@ -68,14 +68,13 @@ fn node_status(node: &Value) -> String {
 fn node_roles(node: &Value) -> String {
     let mut roles: Vec<&str> = Vec::new();
     for (key, value) in node["metadata"]["labels"].as_object().into_iter().flatten() {
-        match (
-            key.strip_prefix("node-role.kubernetes.io/"),
-            key.as_str(),
-            value.as_str(),
-        ) {
-            (Some(role), ..) if !role.is_empty() => roles.push(role),
-            (None, "kubernetes.io/role", Some(role)) if !role.is_empty() => roles.push(role),
-            _ => {}
+        let role = match key.strip_prefix("node-role.kubernetes.io/") {
+            Some(role) => role,
+            None if key == "kubernetes.io/role" => value.as_str().unwrap_or_default(),
+            None => continue,
+        };
+        if !role.is_empty() {
+            roles.push(role);
         }
     }
     roles.sort_unstable();
@@ -153,7 +152,9 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
             .filter(|text| !text.is_empty())
             .map(|text| since(text, now))
     };
-    let first = age_of(event_field(
+    // An Event records its times and its count either in the older fields (`firstTimestamp`,
+    // `lastTimestamp`, `count`) or in the newer ones (`eventTime`, `series`).
+    let first_seen = age_of(event_field(
         event,
         "firstTimestamp",
         "deprecatedFirstTimestamp",
@@ -161,7 +162,7 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
     .or_else(|| age_of(&event["eventTime"]))
     .unwrap_or_else(|| "<unknown>".to_owned());
     let series = &event["series"];
-    let last = age_of(&series["lastObservedTime"])
+    let last_seen = age_of(&series["lastObservedTime"])
         .or_else(|| {
             age_of(event_field(
                 event,
@@ -169,14 +170,12 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
                 "deprecatedLastTimestamp",
             ))
         })
-        .unwrap_or_else(|| first.clone());
-    let count = match (
-        series["count"].as_i64(),
-        event_field(event, "count", "deprecatedCount")
-            .as_i64()
-            .unwrap_or_default(),
-    ) {
+        .unwrap_or_else(|| first_seen.clone());
+    let series_count = series["count"].as_i64();
+    let older_count = event_field(event, "count", "deprecatedCount").as_i64();
+    let count = match (series_count, older_count.unwrap_or_default()) {
         (Some(count), _) => count,
+        // An Event without any count has occurred once.
         (None, 0) => 1,
         (None, count) => count,
     };
@@ -192,13 +191,14 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
         "" => text_at(event, "reportingInstance"),
         host => host,
     };
-    let source = if host.is_empty() || host == component {
+    // The Source cell is like `kubelet, node-1`.
+    let source_cell = if host.is_empty() || host == component {
         component.to_owned()
     } else {
         format!("{component}, {host}")
     };
     vec![
-        last.into(),
+        last_seen.into(),
         text_at(event, "type").into(),
         text_at(event, "reason").into(),
         format!(
@@ -208,13 +208,13 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
         )
         .into(),
         text_at(involved, "fieldPath").into(),
-        source.into(),
+        source_cell.into(),
         event_field(event, "message", "note")
             .as_str()
             .unwrap_or_default()
             .trim()
             .into(),
-        first.into(),
+        first_seen.into(),
         count.into(),
         name(event),
     ]

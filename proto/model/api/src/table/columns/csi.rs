@@ -47,6 +47,7 @@ const DRIVER: Printer = Printer {
         let modes: Vec<_> = modes.filter_map(Value::as_str).collect();
         vec![
             name(object),
+            // This field defaults to true.
             (value_at(object, "spec.attachRequired") != false).into(),
             (value_at(object, "spec.podInfoOnMount") == true).into(),
             (value_at(object, "spec.storageCapacity") == true).into(),

@@ -28,7 +28,7 @@ const POD: Printer = Printer {
 };
 
 fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let summary = summary(pod);
+    let summary = summarize(pod);
     let restarts = match summary.last_restart.filter(|_| summary.restarts != 0) {
         Some(at) => format!("{} ({} ago)", summary.restarts, time::since(at, now)),
         None => summary.restarts.to_string(),
@@ -60,10 +60,15 @@ fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
 
 struct Summary {
     ready: usize,
+    /// The number of regular containers and sidecars.
     total: usize,
+    /// The text of the STATUS column.
     reason: String,
     restarts: i64,
     last_restart: Option<Timestamp>,
+    /// The part of `restarts` that is due to sidecars.
+    sidecar_restarts: i64,
+    last_sidecar_restart: Option<Timestamp>,
 }
 
 fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a str> {
@@ -94,7 +99,14 @@ fn terminated(state: &Value) -> String {
     }
 }
 
-fn summary(pod: &Value) -> Summary {
+/// Computes READY, STATUS and RESTARTS in four steps. Each step may overwrite the earlier STATUS:
+///
+/// 1. The pod itself gives its reason or phase, such as `Evicted` or `Pending`.
+/// 2. The first init container that blocks the start gives a status such as `Init:1/2`.
+/// 3. If the pod is initialized, its first waiting or terminated regular container gives a status
+///    such as `CrashLoopBackOff`.
+/// 4. A deletion gives `Terminating`, unless the pod has finished or its node is lost.
+fn summarize(pod: &Value) -> Summary {
     let phase = text_at(pod, "status.phase");
     let pod_reason = text_at(pod, "status.reason");
     let gated = list_at(pod, "status.conditions").iter().any(|condition| {
@@ -116,11 +128,29 @@ fn summary(pod: &Value) -> Summary {
         .to_owned(),
         restarts: 0,
         last_restart: None,
+        sidecar_restarts: 0,
+        last_sidecar_restart: None,
     };
-    // The restart count and the last restart time of the sidecars. Once the pod is initialized, the
-    // restarts of the other init containers are no longer shown.
-    let mut sidecar_restarts = (0, None);
-    let mut initializing = false;
+    let is_initializing = add_init_containers(pod, &mut summary);
+    // A restarting sidecar counts as initializing, even in a pod that is already initialized.
+    if !is_initializing || condition(pod, "Initialized") == Some("True") {
+        // From now on, the restarts of the other init containers are no longer shown.
+        summary.restarts = summary.sidecar_restarts;
+        summary.last_restart = summary.last_sidecar_restart;
+        add_regular_containers(pod, &mut summary);
+    }
+    if !value_at(pod, "metadata.deletionTimestamp").is_null() {
+        if pod_reason == "NodeLost" {
+            summary.reason = "Unknown".to_owned();
+        } else if !matches!(phase, "Succeeded" | "Failed") {
+            summary.reason = "Terminating".to_owned();
+        }
+    }
+    summary
+}
+
+/// Adds the init containers up to the first that blocks the start, and returns whether one does.
+fn add_init_containers(pod: &Value, summary: &mut Summary) -> bool {
     for (index, status) in list_at(pod, "status.initContainerStatuses")
         .iter()
         .enumerate()
@@ -129,10 +159,8 @@ fn summary(pod: &Value) -> Summary {
         summary.restarts += number_at(status, "restartCount");
         summary.last_restart = summary.last_restart.max(last_finished(status));
         if sidecar {
-            sidecar_restarts = (
-                sidecar_restarts.0 + number_at(status, "restartCount"),
-                sidecar_restarts.1.max(last_finished(status)),
-            );
+            summary.sidecar_restarts += number_at(status, "restartCount");
+            summary.last_sidecar_restart = summary.last_sidecar_restart.max(last_finished(status));
         }
         let (termination, waiting) = (
             value_at(status, "state.terminated"),
@@ -152,45 +180,39 @@ fn summary(pod: &Value) -> Summary {
         } else {
             format!("Init:{index}/{}", list_at(pod, "spec.initContainers").len())
         };
-        initializing = true;
-        break;
+        return true;
     }
-    if !initializing || condition(pod, "Initialized") == Some("True") {
-        (summary.restarts, summary.last_restart) = sidecar_restarts;
-        let mut running = false;
-        for status in list_at(pod, "status.containerStatuses").iter().rev() {
-            summary.restarts += number_at(status, "restartCount");
-            summary.last_restart = summary.last_restart.max(last_finished(status));
-            let (termination, waiting) = (
-                value_at(status, "state.terminated"),
-                text_at(status, "state.waiting.reason"),
-            );
-            if !waiting.is_empty() {
-                summary.reason = waiting.to_owned();
-            } else if !termination.is_null() {
-                summary.reason = terminated(termination);
-            } else if status["ready"] == true && !value_at(status, "state.running").is_null() {
-                running = true;
-                summary.ready += 1;
-            }
-        }
-        if summary.reason == "Completed" && running {
-            summary.reason = if condition(pod, "Ready") == Some("True") {
-                "Running"
-            } else {
-                "NotReady"
-            }
-            .to_owned();
+    false
+}
+
+fn add_regular_containers(pod: &Value, summary: &mut Summary) {
+    let mut running = false;
+    // The order is reversed, so that the first container's reason is written last.
+    for status in list_at(pod, "status.containerStatuses").iter().rev() {
+        summary.restarts += number_at(status, "restartCount");
+        summary.last_restart = summary.last_restart.max(last_finished(status));
+        let (termination, waiting) = (
+            value_at(status, "state.terminated"),
+            text_at(status, "state.waiting.reason"),
+        );
+        if !waiting.is_empty() {
+            summary.reason = waiting.to_owned();
+        } else if !termination.is_null() {
+            summary.reason = terminated(termination);
+        } else if status["ready"] == true && !value_at(status, "state.running").is_null() {
+            running = true;
+            summary.ready += 1;
         }
     }
-    if !value_at(pod, "metadata.deletionTimestamp").is_null() {
-        if pod_reason == "NodeLost" {
-            summary.reason = "Unknown".to_owned();
-        } else if !matches!(phase, "Succeeded" | "Failed") {
-            summary.reason = "Terminating".to_owned();
+    // One completed container does not make the pod `Completed` while another still runs.
+    if summary.reason == "Completed" && running {
+        summary.reason = if condition(pod, "Ready") == Some("True") {
+            "Running"
+        } else {
+            "NotReady"
         }
+        .to_owned();
     }
-    summary
 }
 
 #[cfg(test)]

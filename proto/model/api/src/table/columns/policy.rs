@@ -25,22 +25,25 @@ const QUOTA: Printer = Printer {
     cells: |quota, now| {
         vec![
             name(quota),
-            usage(quota, false),
-            usage(quota, true),
+            usage(quota, |resource| !is_limit(resource)),
+            usage(quota, is_limit),
             age(quota, now),
         ]
     },
 };
 
-/// Formats `name: used/hard` for the `limits.*` resources if `limits` is set, and otherwise for all
-/// other resources.
-fn usage(quota: &Value, limits: bool) -> Value {
+fn is_limit(resource: &str) -> bool {
+    resource.starts_with("limits.")
+}
+
+/// Formats `name: used/hard` for each resource that `includes` accepts.
+fn usage(quota: &Value, includes: impl Fn(&str) -> bool) -> Value {
     let hard = value_at(quota, "status.hard")
         .as_object()
         .into_iter()
         .flatten();
     let shown = hard
-        .filter(|(name, _)| name.starts_with("limits.") == limits)
+        .filter(|(name, _)| includes(name))
         .map(|(name, maximum)| {
             let used = value_at(quota, "status.used")[name].as_str().unwrap_or("0");
             format!("{name}: {used}/{}", maximum.as_str().unwrap_or_default())

@@ -113,7 +113,7 @@ fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         name(object),
         size(value_at(object, "spec.capacity")),
-        modes(list_at(object, "spec.accessModes")),
+        abbreviated_modes(list_at(object, "spec.accessModes")),
         text_at(object, "spec.persistentVolumeReclaimPolicy").into(),
         phase(object),
         claim.into(),
@@ -133,7 +133,7 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
     } else {
         (
             size(value_at(object, "status.capacity")),
-            modes(list_at(object, "status.accessModes")),
+            abbreviated_modes(list_at(object, "status.accessModes")),
         )
     };
     vec![
@@ -151,11 +151,11 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn class(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut shown_name = text_at(object, "metadata.name").to_owned();
-    let default = ["storageclass", "storageclass.beta"].iter().any(|prefix| {
+    let is_default = ["storageclass", "storageclass.beta"].iter().any(|prefix| {
         let key = format!("{prefix}.kubernetes.io/is-default-class");
         value_at(object, "metadata.annotations")[key] == "true"
     });
-    if default {
+    if is_default {
         shown_name.push_str(" (default)");
     }
     let text_or = |path: &str, otherwise: &'static str| match text_at(object, path) {
@@ -195,7 +195,7 @@ fn size(amounts: &Value) -> Value {
 }
 
 /// Abbreviates access modes, always in the order `RWO,ROX,RWX,RWOP`.
-fn modes(modes: &[Value]) -> Value {
+fn abbreviated_modes(modes: &[Value]) -> Value {
     let short = [
         ("ReadWriteOnce", "RWO"),
         ("ReadOnlyMany", "ROX"),

@@ -78,7 +78,7 @@ const REPLICA_SET: Printer = Printer {
         IMAGES,
         SELECTOR,
     ],
-    cells: replicas,
+    cells: replica_cells,
 };
 
 const REPLICATION_CONTROLLER: Printer = Printer {
@@ -98,10 +98,11 @@ const REPLICATION_CONTROLLER: Printer = Printer {
         IMAGES,
         SELECTOR,
     ],
-    cells: replicas,
+    cells: replica_cells,
 };
 
-fn replicas(object: &Value, now: Timestamp) -> Vec<Value> {
+/// The cells of a ReplicaSet or a ReplicationController.
+fn replica_cells(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut cells = vec![
         name(object),
         number_at(object, "spec.replicas").into(),
@@ -209,7 +210,8 @@ const POD_TEMPLATE: Printer = Printer {
         Column::text("Pod Labels", "The labels for the pod template."),
     ],
     cells: |object, _| {
-        let [containers, images, _] = template_cells(object);
+        // A PodTemplate has its `template` at the top level, and not in a `spec`.
+        let [containers, images, _selector] = template_cells(object);
         let pod_labels = labels(value_at(object, "template.metadata.labels"));
         vec![name(object), containers, images, pod_labels.into()]
     },
@@ -224,7 +226,7 @@ const STATEFUL_SET: Printer = Printer {
         IMAGES,
     ],
     cells: |object, now| {
-        let [age, containers, images, _] = trailing_cells(object, now);
+        let [age, containers, images, _selector] = trailing_cells(object, now);
         let (ready, wanted) = (
             number_at(object, "status.readyReplicas"),
             number_at(object, "spec.replicas"),
