@@ -110,11 +110,15 @@ impl Operation {
     }
 
     /// Reads the operation from the annotation `key`, which is [`OPERATION`] or [`LISTING`].
+    /// A record that is malformed, or that belongs in the other annotation, is ignored.
     pub fn of(volume: &PersistentVolume, key: &str) -> Option<Self> {
-        let operation: Self = serde_json::from_str(annotation(&volume.metadata, key)?).ok()?;
-        (operation.request.annotation() == key).then_some(operation)
+        let json = annotation(&volume.metadata, key)?;
+        let operation: Self = serde_json::from_str(json).ok()?;
+        let is_in_its_annotation = operation.request.annotation() == key;
+        is_in_its_annotation.then_some(operation)
     }
 
+    /// Writes the operation to its annotation of `volume`.
     pub fn record(&self, volume: &mut PersistentVolume) {
         let text = serde_json::to_string(self).unwrap_or_default();
         let annotations = volume.metadata.annotations.get_or_insert_default();

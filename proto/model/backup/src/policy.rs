@@ -2,6 +2,7 @@
 //! immutable.
 
 use caravel_api::duration::parse_setting;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use caravel_api::storage::{LOCAL_PATH, annotation, is_node_path};
@@ -29,7 +30,8 @@ pub const SETTINGS: [&str; 7] = [
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// A directory or `s3:URL`, without a trailing slash. Each claim has its own repository below it.
+    /// A directory or `s3:URL`, without a trailing slash. Each claim has its own repository below
+    /// it.
     pub repository: String,
     /// The name of the Secret in `kube-system` with the repository's password and credentials.
     pub secret: String,
@@ -54,7 +56,10 @@ impl Policy {
     /// An annotation is missing or invalid.
     pub fn of(class: &StorageClass) -> Result<Option<Self>, PolicyError> {
         let text = |name: &str| annotation(&class.metadata, name);
-        let Some(repository) = text(REPOSITORY).filter(|_| class.provisioner == LOCAL_PATH) else {
+        if class.provisioner != LOCAL_PATH {
+            return Ok(None);
+        }
+        let Some(repository) = text(REPOSITORY) else {
             return Ok(None);
         };
         let repository = repository.trim_end_matches('/');
@@ -64,9 +69,9 @@ impl Policy {
                 "an absolute path or s3:https://HOST/BUCKET",
             ));
         }
-        let count = |name: &str, default: &str, least: usize| {
-            let count = text(name).unwrap_or(default).parse::<usize>().ok();
-            count.filter(|count| (least..=400).contains(count))
+        let count = |name: &str, default: &str, allowed: RangeInclusive<usize>| {
+            let number = text(name).unwrap_or(default).parse::<usize>().ok();
+            number.filter(|number| allowed.contains(number))
         };
         let secret =
             text(SECRET).ok_or(PolicyError(SECRET, "the name of a Secret in kube-system"))?;
@@ -78,8 +83,9 @@ impl Policy {
                 "a duration such as 30m, 6h or 7d, or 0",
             ))?,
             retention: Retention {
-                last: count(KEEP, "7", 1).ok_or(PolicyError(KEEP, "from 1 to 400"))?,
-                daily: count(KEEP_DAILY, "0", 0).ok_or(PolicyError(KEEP_DAILY, "from 0 to 400"))?,
+                last: count(KEEP, "7", 1..=400).ok_or(PolicyError(KEEP, "from 1 to 400"))?,
+                daily: count(KEEP_DAILY, "0", 0..=400)
+                    .ok_or(PolicyError(KEEP_DAILY, "from 0 to 400"))?,
             },
             max_pause: parse_setting(text(MAX_PAUSE).unwrap_or("30s"))
                 .filter(|pause| !pause.is_zero() && pause.as_secs() <= 3600)

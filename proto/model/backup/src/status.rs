@@ -80,11 +80,13 @@ impl Status {
     pub fn of(volume: &PersistentVolume) -> Self {
         let text = annotation(&volume.metadata, STATUS).unwrap_or_default();
         let mut status: Self = serde_json::from_str(text).unwrap_or_default();
-        let time = last_backup(volume);
-        if status.last.as_ref().map(|last| last.time) != time {
+        let annotated_time = last_backup(volume);
+        if status.last.as_ref().map(|last| last.time) != annotated_time {
             status.last = None;
             status.warning = None;
-            status.failure.take_if(|failure| Some(failure.since) < time);
+            if let Some(time) = annotated_time {
+                status.failure = status.failure.filter(|failure| failure.since >= time);
+            }
         }
         status
     }
