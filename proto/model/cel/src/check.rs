@@ -62,19 +62,20 @@ impl<'a> Checker<'a> {
         for (node, optional) in parts {
             let part = self.subexpression(node, cost)?;
             let part = if optional { part.element() } else { part };
-            common = Some(common.map_or(part.clone(), |so_far| {
-                so_far.join(&part).unwrap_or(Type::DYN)
-            }));
+            common = Some(match common {
+                None => part,
+                Some(so_far) => so_far.join(&part).unwrap_or(Type::DYN),
+            });
         }
         Ok(common.unwrap_or(Type::DYN))
     }
 
+    /// Checks one node. Its children are checked recursively, through `construct` for an object
+    /// literal, `check_loop` for a macro such as `all`, and `call` for a function or an operator.
     fn node(&mut self, node: &'a Node) -> Result<Checked, String> {
         // Reading a variable or a field costs 1.
-        let mut cost = u64::from(matches!(
-            node,
-            Node::Variable(_) | Node::Select(_, _, Access::Plain)
-        ));
+        let is_read = matches!(node, Node::Variable(_) | Node::Select(_, _, Access::Plain));
+        let mut cost = u64::from(is_read);
         let result = match node {
             Node::Literal(Value::Text(text)) => Type::Simple("string", text.chars().count() as u64),
             Node::Literal(value) => Type::named(value.type_name()),
@@ -87,15 +88,21 @@ impl<'a> Checker<'a> {
                 select(&self.subexpression(operand, &mut cost)?, field, *access)?
             }
             Node::List(items) => {
-                let item =
-                    self.common_type(items.iter().map(|entry| (&entry.0, entry.1)), &mut cost)?;
+                let item = self.common_type(
+                    items.iter().map(|(item, optional)| (item, *optional)),
+                    &mut cost,
+                )?;
                 Type::List(item.into(), items.len() as u64)
             }
             Node::Map(entries) => {
                 let key =
-                    self.common_type(entries.iter().map(|entry| (&entry.0, false)), &mut cost)?;
-                let value =
-                    self.common_type(entries.iter().map(|entry| (&entry.1, entry.2)), &mut cost)?;
+                    self.common_type(entries.iter().map(|(key, ..)| (key, false)), &mut cost)?;
+                let value = self.common_type(
+                    entries
+                        .iter()
+                        .map(|(_, value, optional)| (value, *optional)),
+                    &mut cost,
+                )?;
                 Type::Map(key.name(), value.into(), entries.len() as u64)
             }
             Node::Struct(name, fields) => self.construct(name, fields, &mut cost)?,
@@ -114,6 +121,7 @@ impl<'a> Checker<'a> {
         fields: &'a [(String, Node, bool)],
         cost: &mut u64,
     ) -> Result<Type, String> {
+        // For `Object.spec`, this is `Object{}`.
         let root = format!("{}{{}}", name.split('.').next().unwrap_or_default());
         let declared = self.variables.iter().find(|(known, _)| *known == root);
         let declared = declared.map(|(_, declared_type)| declared_type.clone());
@@ -134,13 +142,17 @@ impl<'a> Checker<'a> {
         Ok(declared)
     }
 
+    /// Checks a macro such as `range.all(x, body)`. Its `fold` says how the body's values are
+    /// combined. The cost is that of the range, plus that of one iteration for each element that
+    /// the range can have.
     fn check_loop(&mut self, comprehension: &'a Loop, cost: &mut u64) -> Result<Type, String> {
         let range = self.subexpression(&comprehension.range, cost)?;
-        let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
+        // `optMap` and `optFlatMap` take an optional, and all other macros take a list or a map.
+        let takes_optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
         let key = match &range {
-            Type::List(..) if !optional => Type::named("int"),
-            Type::Map(key, ..) if !optional => Type::Simple(key, 0),
-            Type::Optional(_) if optional => Type::DYN,
+            Type::List(..) if !takes_optional => Type::named("int"),
+            Type::Map(key, ..) if !takes_optional => Type::Simple(key, 0),
+            Type::Optional(_) if takes_optional => Type::DYN,
             Type::Simple("dyn", _) => Type::DYN,
             other => {
                 return Err(format!(
@@ -149,22 +161,26 @@ impl<'a> Checker<'a> {
                 ));
             }
         };
-        let outer = self.variables.len();
+        let outer_variables = self.variables.len();
         // Two loop variables get the key and the element. A single variable gets the key if the
         // range is a map, and otherwise the element.
-        let skipped = usize::from(comprehension.names.len() == 1 && range.name() != "map");
-        let bound = [key.clone(), range.element()].into_iter().skip(skipped);
-        self.variables
-            .extend(comprehension.names.iter().map(String::as_str).zip(bound));
+        let types = if comprehension.names.len() == 1 && range.name() != "map" {
+            vec![range.element()]
+        } else {
+            vec![key.clone(), range.element()]
+        };
+        let names = comprehension.names.iter().map(String::as_str);
+        self.variables.extend(names.zip(types));
+        // An iteration costs 2, plus its filter and its body.
         let mut iteration_cost = 2;
-        let filter = comprehension
-            .filter
-            .as_ref()
-            .map(|filter| self.subexpression(filter, &mut iteration_cost))
-            .transpose()?;
+        let filter = match &comprehension.filter {
+            Some(filter) => Some(self.subexpression(filter, &mut iteration_cost)?),
+            None => None,
+        };
         let body = self.subexpression(&comprehension.body, &mut iteration_cost)?;
-        self.variables.truncate(outer);
+        self.variables.truncate(outer_variables);
         *cost = cost.saturating_add(iteration_cost.saturating_mul(range.size().max(1)));
+        // `condition` is the type of the part that must be a bool: the body or the filter.
         let (condition, result) = match comprehension.fold {
             Fold::All | Fold::Exists | Fold::ExistsOne => (Some(body), Type::BOOL),
             Fold::List => (filter, Type::List(body.into(), range.size())),
@@ -186,15 +202,20 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Checks a call: its arguments, then its overloads, then any literal that can be validated.
     fn call(&mut self, name: &str, arguments: &'a [Node]) -> Result<Checked, String> {
+        // These three operators accept any type, so they have no signatures.
         if signatures::of(name).is_empty() && !matches!(name, "_==_" | "_!=_" | "_?_:_") {
             return Err(undeclared(name.trim_start_matches('.')));
         }
-        let checked = arguments
-            .iter()
-            .map(|argument| self.node(argument).map(|node| (node.result, node.cost)));
-        let (types, costs): (Vec<_>, Vec<_>) = checked.collect::<Result<_, _>>()?;
-        let result = result(name, &types).ok_or_else(|| {
+        let mut types = Vec::new();
+        let mut costs = Vec::new();
+        for argument in arguments {
+            let checked = self.node(argument)?;
+            types.push(checked.result);
+            costs.push(checked.cost);
+        }
+        let result = result_type(name, &types).ok_or_else(|| {
             let names: Vec<_> = types.iter().map(Type::name).collect();
             let name = name.trim_start_matches('.');
             format!(
@@ -202,9 +223,21 @@ impl<'a> Checker<'a> {
                 names.join(", ")
             )
         })?;
+        self.validate_literals(name, arguments)?;
+        let cost = match (name, costs.as_slice()) {
+            // Only one branch of a conditional is evaluated.
+            ("_?_:_", [condition, yes, no]) => condition.saturating_add(*yes.max(no)),
+            _ => costs
+                .into_iter()
+                .fold(own_cost(name, &types), u64::saturating_add),
+        };
+        Ok(Checked { result, cost })
+    }
+
+    /// Validates a call's literal regular expression, duration or timestamp at compile time.
+    fn validate_literals(&mut self, name: &str, arguments: &[Node]) -> Result<(), String> {
         let invalid =
             |why: String| format!("invalid {} argument: {why}", name.trim_start_matches('.'));
-        // Validate literal regular expressions, durations and timestamps at compile time.
         match arguments {
             [_, Node::Literal(Value::Text(text)), ..] if takes_pattern(name) => {
                 self.patterns
@@ -217,13 +250,7 @@ impl<'a> Checker<'a> {
             }
             _ => {}
         }
-        let cost = match (name, costs.as_slice()) {
-            ("_?_:_", [condition, yes, no]) => condition.saturating_add(*yes.max(no)),
-            _ => costs
-                .into_iter()
-                .fold(own_cost(name, &types), u64::saturating_add),
-        };
-        Ok(Checked { result, cost })
+        Ok(())
     }
 }
 
@@ -231,6 +258,7 @@ fn undeclared(name: &str) -> String {
     format!("undeclared reference to '{name}'")
 }
 
+/// The type of `operand.field`, `operand.?field` or `has(operand.field)`, according to `access`.
 fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
     let found = match operand {
         Type::Optional(inner) if access == Access::Test => return select(inner, field, access),
@@ -258,7 +286,8 @@ fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
 /// The result type of a call, or `None` if no overload matches. In a signature, `same` means the
 /// type of the first argument, `element` means its element type, and a leading `?` means an
 /// optional of that type.
-fn result(name: &str, types: &[Type]) -> Option<Type> {
+fn result_type(name: &str, types: &[Type]) -> Option<Type> {
+    // These operands must have a common type, which a signature cannot express.
     match (name, types) {
         ("_==_" | "_!=_", [a, b]) => return a.join(b).map(|_| Type::BOOL),
         ("_?_:_", [condition, a, b]) => return a.join(b).filter(|_| condition.may_be("bool")),
@@ -274,6 +303,7 @@ fn result(name: &str, types: &[Type]) -> Option<Type> {
     let result = matching.next()?.result;
     let first = types.first().cloned().unwrap_or(Type::DYN);
     Some(match result {
+        // With a `dyn` argument, overloads with different results can match.
         _ if matching.any(|other| other.result != result) => Type::DYN,
         "same" => first,
         "element" => first.element(),
@@ -288,9 +318,9 @@ fn result(name: &str, types: &[Type]) -> Option<Type> {
 
 /// The cost of a call itself, without that of its arguments.
 fn own_cost(name: &str, types: &[Type]) -> u64 {
-    let size = |at: usize| types.get(at).map_or(0, Type::size);
+    let size = |argument: usize| types.get(argument).map_or(0, Type::size);
     // Scanning a string costs 1 for every 10 characters.
-    let scan = |at| size(at).div_ceil(10);
+    let scan = |argument| size(argument).div_ceil(10);
     match name {
         _ if takes_pattern(name) => scan(0).saturating_mul(size(1).div_ceil(4)),
         "_&&_" | "_||_" => 0,

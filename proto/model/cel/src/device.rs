@@ -108,7 +108,8 @@ fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
     if let Some(known) = CACHE.lock().get(expression) {
         return Ok(known.clone());
     }
-    budget.spend((1000 + 10 * expression.len()) * COST_UNIT)?;
+    let compile_cost = 1000 + 10 * expression.len();
+    budget.spend(compile_cost * COST_UNIT)?;
     let compiled = compile(expression);
     let mut cache = CACHE.lock();
     if cache.len() >= MAX_CACHED_SELECTORS {

@@ -3,6 +3,9 @@
 //! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
 //! whose receiver is the first argument. The [`Host`] is the API server, which supplies the
 //! variables of an admission policy.
+//!
+//! `Evaluator::node` is recursive. It passes functions and operators to `call`, and macros such as
+//! `all` to `evaluate_loop`, which runs `iteration` for each element.
 
 use std::collections::BTreeMap;
 
@@ -37,15 +40,7 @@ struct Evaluator<'a> {
 
 impl<'a> Evaluator<'a> {
     fn node(&mut self, node: &'a Node) -> Evaluated {
-        self.budget.spend(match node {
-            Node::Literal(_) => 1,
-            Node::Variable(name) | Node::Select(_, name, _) => COST_UNIT.max(name.len() / 4),
-            Node::List(items) => 10 * COST_UNIT + items.len() * 4,
-            Node::Map(entries) => (30 + entries.len()) * COST_UNIT,
-            Node::Struct(_, fields) => (40 + fields.len()) * COST_UNIT,
-            Node::Call(..) => COST_UNIT / 2,
-            Node::Loop(_) => COST_UNIT,
-        })?;
+        self.budget.spend(node_cost(node))?;
         match node {
             Node::Literal(value) => Ok(value.clone()),
             Node::Variable(name) => match self.variables.iter().rfind(|(known, _)| known == name) {
@@ -71,8 +66,9 @@ impl<'a> Evaluator<'a> {
             Node::Struct(_, fields) => {
                 let mut members = BTreeMap::new();
                 for (field, value, optional) in fields {
-                    let value = self.entry(value, *optional)?;
-                    members.extend(value.map(|value| (unescape(field).as_ref().into(), value)));
+                    if let Some(value) = self.entry(value, *optional)? {
+                        members.insert(unescape(field).as_ref().into(), value);
+                    }
                 }
                 Ok(Value::Object(members.into()))
             }
@@ -87,7 +83,9 @@ impl<'a> Evaluator<'a> {
                 let mut map = BTreeMap::new();
                 for (key, value, optional) in entries {
                     let key = self.node(key)?.key(self.budget)?;
-                    map.extend(self.entry(value, *optional)?.map(|value| (key, value)));
+                    if let Some(value) = self.entry(value, *optional)? {
+                        map.insert(key, value);
+                    }
                 }
                 Ok(Value::Map(map.into()))
             }
@@ -114,6 +112,8 @@ impl<'a> Evaluator<'a> {
         }
     }
 
+    /// Evaluates a call. The first three arms may skip an argument. Every other function gets all
+    /// its arguments evaluated.
     fn call(&mut self, name: &str, arguments: &'a [Node]) -> Evaluated {
         match (name, arguments) {
             ("_&&_" | "_||_", _) => short_circuit(
@@ -138,12 +138,14 @@ impl<'a> Evaluator<'a> {
                     .iter()
                     .map(|argument| self.node(argument))
                     .collect::<Result<Vec<_>, _>>()?;
+                // The methods of the `authorizer` library need the host.
                 if let (Some(host), [Value::Authorization(authorization), rest @ ..]) =
                     (self.host, &values[..])
                     && name.starts_with('.')
                 {
                     return authorization.call(name, rest, host, self.budget);
                 }
+                // Charge for compiling a regular expression before the library uses it.
                 if takes_pattern(name)
                     && let Some(Value::Text(text)) = values.get(1)
                 {
@@ -171,16 +173,31 @@ impl<'a> Evaluator<'a> {
                 .map(String::as_str)
                 .zip(bound.iter().cloned()),
         );
-        let wanted = comprehension
-            .filter
-            .as_ref()
-            .map_or(Ok(true), |filter| self.node(filter)?.truth());
-        let value =
-            wanted.and_then(|wanted| wanted.then(|| self.node(&comprehension.body)).transpose());
+        let is_selected = match &comprehension.filter {
+            Some(filter) => self.node(filter).and_then(Value::truth),
+            None => Ok(true),
+        };
+        // The loop variables must be removed after an error too, so `?` is not used here.
+        let value = match is_selected {
+            Ok(true) => self.node(&comprehension.body).map(Some),
+            Ok(false) => Ok(None),
+            Err(failure) => Err(failure),
+        };
         self.variables.truncate(outer);
         value
     }
 
+    /// Evaluates a macro. The iterators are lazy, so `all` and `exists` can stop early. For
+    /// `[7, 8].map(x, x + 1)`, they yield:
+    ///
+    /// ```text
+    /// pairs        [0, 7]  [1, 8]    the index or key, and the element
+    /// iterations   (8, 7)  (9, 8)    the body's value, and the first loop variable
+    /// values       8       9         the body's value alone
+    /// ```
+    ///
+    /// The last `match` combines the values as the macro's `fold` says. `sortBy` and `transformMap`
+    /// also need the loop variable, so they read `iterations`.
     fn evaluate_loop(&mut self, comprehension: &'a Loop) -> Evaluated {
         let range = self.node(&comprehension.range)?;
         let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
@@ -202,19 +219,20 @@ impl<'a> Evaluator<'a> {
             ),
             _ => return Err(Failure::NoSuchOverload),
         };
+        let is_map = matches!(
+            range,
+            Value::Map(_) | Value::Object(_) | Value::DeviceDomains(_)
+        );
         // `first` is where the loop variables start in each pair. A loop with one variable binds
         // the key for a map, but the value for anything else.
-        let first = usize::from(
-            comprehension.names.len() == 1
-                && !matches!(
-                    range,
-                    Value::Map(_) | Value::Object(_) | Value::DeviceDomains(_)
-                ),
-        );
-        let mut iterations = pairs.filter_map(|pair| {
-            let value = self.iteration(comprehension, &pair[first..]).transpose()?;
-            Some(value.map(|value| (value, pair[first].clone())))
-        });
+        let binds_only_value = comprehension.names.len() == 1 && !is_map;
+        let first = if binds_only_value { 1 } else { 0 };
+        let mut iterations =
+            pairs.filter_map(|pair| match self.iteration(comprehension, &pair[first..]) {
+                Ok(Some(value)) => Some(Ok((value, pair[first].clone()))),
+                Ok(None) => None,
+                Err(failure) => Some(Err(failure)),
+            });
         let mut values = iterations
             .by_ref()
             .map(|iteration| iteration.map(|(value, _)| value));
@@ -241,6 +259,19 @@ impl<'a> Evaluator<'a> {
                 ))
             }
         }
+    }
+}
+
+/// The cost of one node, without that of its children.
+fn node_cost(node: &Node) -> usize {
+    match node {
+        Node::Literal(_) => 1,
+        Node::Variable(name) | Node::Select(_, name, _) => COST_UNIT.max(name.len() / 4),
+        Node::List(items) => 10 * COST_UNIT + items.len() * 4,
+        Node::Map(entries) => (30 + entries.len()) * COST_UNIT,
+        Node::Struct(_, fields) => (40 + fields.len()) * COST_UNIT,
+        Node::Call(..) => COST_UNIT / 2,
+        Node::Loop(_) => COST_UNIT,
     }
 }
 
@@ -272,7 +303,9 @@ fn short_circuit(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> E
             Ok(truth) if truth == decisive => return Ok(Value::Bool(decisive)),
             Ok(_) => {}
             Err(failure) if failure.is_fatal() => return Err(failure),
-            Err(failure) => result = result.and(Err(failure)),
+            // Keep the first error, and go on, because a later operand may be decisive.
+            Err(failure) if result.is_ok() => result = Err(failure),
+            Err(_) => {}
         }
     }
     result
@@ -281,6 +314,7 @@ fn short_circuit(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> E
 /// Selects a field. The access is `Plain` for `a.b`, `Optional` for `a.?b`, and `Test` for
 /// `has(a.b)`.
 fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
+    // Selecting from an optional gives an optional, so `a.?b.c` means `a.?b.?c`.
     let access = match (operand, access) {
         (Value::Optional(_), Access::Plain) => Access::Optional,
         _ => access,

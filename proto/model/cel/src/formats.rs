@@ -148,6 +148,7 @@ fn is_email(text: &str) -> bool {
     })
 }
 
+/// Accepts 6, 8 or 20 bytes, as `00:00:5e:00:53:01`, `00-00-5e-00-53-01` or `0000.5e00.5301`.
 fn is_mac(text: &str) -> bool {
     let hex = |parts: &[&str], digits: usize| {
         parts
@@ -171,16 +172,22 @@ fn isbn_digits(text: &str) -> String {
 
 fn is_isbn10(text: &str) -> bool {
     let digits = isbn_digits(text);
-    let value = |(at, character): (usize, char)| match character {
-        'X' | 'x' if at == 9 => Some(10),
-        character => character.to_digit(10),
-    };
-    let sum = digits
-        .chars()
-        .enumerate()
-        .map(|indexed| Some((10u32.checked_sub(u32::try_from(indexed.0).ok()?)?) * value(indexed)?))
-        .sum::<Option<u32>>();
-    digits.len() == 10 && sum.is_some_and(|sum| sum % 11 == 0)
+    if digits.len() != 10 {
+        return false;
+    }
+    let mut sum: u32 = 0;
+    // The weights fall from 10 to 1. Only the last digit may be `X`, which stands for 10.
+    for (character, weight) in digits.chars().zip((1..=10_u32).rev()) {
+        let value = match character {
+            'X' | 'x' if weight == 1 => Some(10),
+            _ => character.to_digit(10),
+        };
+        let Some(value) = value else {
+            return false;
+        };
+        sum += weight * value;
+    }
+    sum.is_multiple_of(11)
 }
 
 fn is_isbn13(text: &str) -> bool {

@@ -50,11 +50,11 @@ impl Authorization {
         }))
     }
 
-    /// Calls a method of the `authorizer` library. `name` starts with a dot. Most methods return a
-    /// copy of the check with one more attribute set.
+    /// Calls a method of the `authorizer` library. `method` starts with a dot. Most methods return
+    /// a copy of the check with one more attribute set.
     pub(crate) fn call(
         &self,
-        name: &str,
+        method: &str,
         arguments: &[Value],
         host: &dyn Host,
         budget: &mut Budget,
@@ -74,20 +74,21 @@ impl Authorization {
         let check = &mut next.check;
         // The `authorizer` variable holds the request's attributes for `requestResource`. A new
         // check starts without those attributes.
-        if self.type_name == AUTHORIZER && name != ".serviceAccount" {
+        if self.type_name == AUTHORIZER && method != ".serviceAccount" {
             *check = AccessCheck {
                 service_account: check.service_account.take(),
                 ..AccessCheck::default()
             };
         }
-        match (self.type_name, name, texts.as_slice()) {
+        let (is_allowed, reason) = &self.decision;
+        match (self.type_name, method, texts.as_slice()) {
             (AUTHORIZER, ".serviceAccount", [namespace, name]) => {
                 check.service_account = Some((namespace.to_string(), name.to_string()));
             }
             (AUTHORIZER, ".path", [text]) | (GROUP_CHECK, ".resource", [text])
                 if text.trim().is_empty() =>
             {
-                return Err(Failure::of(format!("{} must not be empty", &name[1..])));
+                return Err(Failure::of(format!("{} must not be empty", &method[1..])));
             }
             (AUTHORIZER, ".path", [path]) => {
                 (check.path, next.type_name) = (path.to_string(), PATH_CHECK)
@@ -108,8 +109,8 @@ impl Authorization {
                 budget.spend(CHECK_COST)?;
                 (next.decision, next.type_name) = (host.authorize(check, verb), DECISION);
             }
-            (DECISION, ".allowed", []) => return Ok(Value::Bool(self.decision.0)),
-            (DECISION, ".reason", []) => return Ok(Value::text(&self.decision.1)),
+            (DECISION, ".allowed", []) => return Ok(Value::Bool(*is_allowed)),
+            (DECISION, ".reason", []) => return Ok(Value::text(reason)),
             // The authorizers read local state only and cannot fail.
             (DECISION, ".errored", []) => return Ok(Value::Bool(false)),
             (DECISION, ".error", []) => return Ok(Value::text("")),

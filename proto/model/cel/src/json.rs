@@ -11,16 +11,19 @@ use crate::value::{Key, Value};
 
 /// The deepest nesting of a result. It is just below the 128 levels that the JSON decoder accepts.
 const MAX_DEPTH: usize = 120;
+/// The cost of converting a value, and of converting a map's key. Each byte of a string adds 1.
+const VALUE_COST: usize = 4 * COST_UNIT;
+const KEY_COST: usize = 20 * COST_UNIT;
 
 impl Value {
     pub fn from_json(json: &Json) -> Value {
         match json {
             Json::Null => Value::Null,
             Json::Bool(inner) => Value::Bool(*inner),
-            Json::Number(inner) => inner.as_i64().map_or_else(
-                || Value::Double(inner.as_f64().unwrap_or_default()),
-                Value::Int,
-            ),
+            Json::Number(inner) => match inner.as_i64() {
+                Some(integer) => Value::Int(integer),
+                None => Value::Double(inner.as_f64().unwrap_or_default()),
+            },
             Json::String(inner) => Value::text(inner),
             Json::Array(items) => Value::list(items.iter().map(Value::from_json)),
             Json::Object(members) => {
@@ -40,7 +43,7 @@ impl Value {
     }
 
     fn to_json_at_depth(&self, depth: usize, budget: &mut Budget) -> Result<Json, Failure> {
-        budget.spend(4 * COST_UNIT + self.byte_length())?;
+        budget.spend(VALUE_COST + self.byte_length())?;
         if depth > MAX_DEPTH {
             return Err(Failure::of("the result is nested too deeply"));
         }
@@ -63,7 +66,7 @@ impl Value {
                     let Key::String(key) = key else {
                         return Err(Failure::of(format!("map key {key} is not a string")));
                     };
-                    budget.spend(20 * COST_UNIT + key.len())?;
+                    budget.spend(KEY_COST + key.len())?;
                     Ok((key.to_string(), value.to_json_at_depth(depth + 1, budget)?))
                 });
                 Json::Object(members.collect::<Result<_, _>>()?)

@@ -95,16 +95,20 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
 }
 
 fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
-    let empty;
+    let empty_map;
     // `DeviceDomains` holds the attributes or capacities of a DRA device, by domain. A missing
     // domain reads as an empty map, so indexing it never fails and needs no error message.
-    let (found, message) = match (container, key) {
+    let (found, error_if_missing) = match (container, key) {
         (Value::DeviceDomains(map), _) => {
-            empty = Value::Map(Default::default());
-            (map.get(&key.key(budget)?).or(Some(&empty)), "")
+            empty_map = Value::Map(Default::default());
+            (map.get(&key.key(budget)?).or(Some(&empty_map)), "")
         }
         (Value::Optional(None), _) => return Ok(container.clone()),
-        (Value::Optional(Some(inner)), _) => return index(inner, key, true, budget),
+        (Value::Optional(Some(inner)), _) => {
+            // Indexing an optional value always yields an optional value.
+            let optional = true;
+            return index(inner, key, optional, budget);
+        }
         (Value::Map(map) | Value::Object(map), _) => (map.get(&key.key(budget)?), "no such key"),
         (Value::List(items, _), Value::Int(at)) => (
             usize::try_from(*at).ok().and_then(|at| items.get(at)),
@@ -119,7 +123,10 @@ fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) ->
     match found.cloned() {
         found if optional => Ok(Value::optional(found)),
         Some(found) => Ok(found),
-        None => Err(Failure::of(format!("{message}: {}", key.key(budget)?))),
+        None => Err(Failure::of(format!(
+            "{error_if_missing}: {}",
+            key.key(budget)?
+        ))),
     }
 }
 

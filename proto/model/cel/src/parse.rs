@@ -1,5 +1,11 @@
 //! Parses CEL source text with the `cel` crate, and lowers the result to our own syntax tree of
 //! bounded depth.
+//!
+//! 1. `lenient` rewrites syntax that only earlier releases accepted.
+//! 2. `check_depth` refuses a text whose tree would be too deep.
+//! 3. The crate's parser builds its own tree.
+//! 4. `lower` converts that tree recursively. Every macro becomes a `Loop`: `recognize_macro`
+//!    finds those that the parser has expanded, and `lower_call` handles the others.
 
 mod lenient;
 
@@ -21,19 +27,23 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
     if source.len() > MAX_BYTES {
         return Err(format!("expression is longer than {MAX_BYTES} bytes"));
     }
-    let parsed = std::panic::catch_unwind(|| {
-        // Stored rules may use non-standard syntax that earlier releases accepted.
-        let source = &lenient::to_standard_syntax(source);
-        check_depth(source)?;
-        let parser = PrattParser::new().enable_optional_syntax(true);
-        parser.parse(source).map_err(|all| {
-            let first = all.errors.first();
-            first.map_or_else(String::new, |error| {
-                format!("<input>:{}:{}: {}", error.pos.0, error.pos.1, error.msg)
-            })
+    let Ok(parsed) = std::panic::catch_unwind(|| parse_with_crate(source)) else {
+        return Err("Syntax error".to_owned());
+    };
+    lower(&parsed?, 0)
+}
+
+fn parse_with_crate(source: &str) -> Result<IdedExpr, String> {
+    // Stored rules may use non-standard syntax that earlier releases accepted.
+    let source = &lenient::to_standard_syntax(source);
+    check_depth(source)?;
+    let parser = PrattParser::new().enable_optional_syntax(true);
+    parser
+        .parse(source)
+        .map_err(|failure| match failure.errors.first() {
+            Some(error) => format!("<input>:{}:{}: {}", error.pos.0, error.pos.1, error.msg),
+            None => String::new(),
         })
-    });
-    lower(&parsed.map_err(|_| "Syntax error")??, 0)
 }
 
 fn too_deep() -> String {
@@ -42,6 +52,7 @@ fn too_deep() -> String {
 
 /// Limits the depth of the syntax tree before parsing, from the tokens alone. The parser limits
 /// nested brackets, but not a chain such as `a + b + ...`, in which each operator adds a level.
+/// For example, `a + b` has depth 1, and both `a + b + c` and `f(a + b)` have depth 2.
 fn check_depth(source: &str) -> Result<(), String> {
     use TokenKind::*;
     /// The state of the scan within one pair of brackets.
@@ -54,9 +65,12 @@ fn check_depth(source: &str) -> Result<(), String> {
         /// The greatest depth so far.
         depth: usize,
     }
-    let (mut lexer, mut tokens) = (Lexer::new(source), 0);
-    let (mut outer, mut group) = (Vec::new(), Group::default());
-    let mut previous = TokComma;
+    let mut lexer = Lexer::new(source);
+    let mut tokens = 0;
+    // `group` is the innermost open bracket, and `outer` is the stack of those around it.
+    let mut group = Group::default();
+    let mut outer = Vec::new();
+    let mut is_after_dot = false;
     while tokens <= MAX_TOKENS {
         let kind = lexer.lex().kind;
         match kind {
@@ -64,15 +78,21 @@ fn check_depth(source: &str) -> Result<(), String> {
             TokWhitespace | TokComment => continue,
             TokLeftParen | TokLeftBracket | TokLeftBrace => outer.push(std::mem::take(&mut group)),
             TokRightParen | TokRightBracket | TokRightBrace => {
-                let inner = std::mem::replace(&mut group, outer.pop().unwrap_or_default());
-                group.chain = group.chain.max(inner.depth) + 1;
+                let inner_depth = group.depth;
+                group = outer.pop().unwrap_or_default();
+                // The brackets add one level above their content and the chain before them.
+                group.chain = group.chain.max(inner_depth) + 1;
             }
-            TokComma => (group.chain, group.conditionals) = (0, 0),
+            // The next argument or item is a sibling, so its count starts again.
+            TokComma => {
+                group.chain = 0;
+                group.conditionals = 0;
+            }
             // The parser builds a balanced tree for a chain of `&&` or `||`, so these add little
             // depth.
             TokLogicalAnd | TokLogicalOr | TokColon => group.chain = 0,
             // `.?` is an optional field selection, not a conditional.
-            TokQuestion if previous != TokDot => group.conditionals += 1,
+            TokQuestion if !is_after_dot => group.conditionals += 1,
             TokQuestion | TokIdent | TokInt | TokUint | TokFloat | TokString | TokBytes => {}
             _ => group.chain += 1,
         }
@@ -80,7 +100,8 @@ fn check_depth(source: &str) -> Result<(), String> {
         if group.depth + outer.len() > MAX_DEPTH {
             return Err(too_deep());
         }
-        (previous, tokens) = (kind, tokens + 1);
+        is_after_dot = kind == TokDot;
+        tokens += 1;
     }
     Err(format!("expression has more than {MAX_TOKENS} tokens"))
 }
@@ -117,6 +138,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             Node::Literal(Value::import(&value.map_err(|why| why.to_string())?))
         }
         Expr::Ident(name) => Node::Variable(name.clone()),
+        // A type's name, such as `net.IP`, is parsed as a field selection.
         Expr::Select(select) => match dotted(expression).and_then(|name| named_type(&name)) {
             Some(named) => Node::Literal(named),
             None => {
@@ -134,9 +156,10 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             }
         },
         Expr::List(list) => {
-            let items = list.elements.iter().enumerate();
-            let items = items
-                .map(|(at, item)| Ok((lower_child(item)?, list.optional_indices.contains(&at))));
+            let items = list.elements.iter().enumerate().map(|(index, item)| {
+                let is_optional = list.optional_indices.contains(&index);
+                Ok((lower_child(item)?, is_optional))
+            });
             Node::List(items.collect::<Result<_, String>>()?)
         }
         Expr::Map(map) => {
@@ -151,7 +174,8 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             Node::Map(entries.collect::<Result<_, _>>()?)
         }
         Expr::Comprehension(comprehension) => {
-            let (fold, filter, body) = standard_macro(comprehension).ok_or("unsupported macro")?;
+            let Macro { fold, filter, body } =
+                recognize_macro(comprehension).ok_or("unsupported macro")?;
             Node::Loop(Box::new(Loop {
                 fold,
                 range: lower_child(&comprehension.iter_range)?,
@@ -160,7 +184,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
                 body: lower_child(body)?,
             }))
         }
-        Expr::Call(call_expr) => call(call_expr, depth)?,
+        Expr::Call(call) => lower_call(call, depth)?,
         Expr::Struct(literal) => {
             let fields = literal.entries.iter().map(|entry| match &entry.expr {
                 EntryExpr::StructField(member) => Ok((
@@ -176,106 +200,188 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
     })
 }
 
-/// The parser expands macros such as `all` and `map` into a generic loop. This function recognizes
-/// the macro by the loop's step expression. It returns how the macro combines its results, the
-/// macro's filter, and its body.
-fn standard_macro(
-    comprehension: &ComprehensionExpr,
-) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
-    fn parts(expression: &IdedExpr) -> Option<(&str, &[IdedExpr])> {
-        match &expression.expr {
-            Expr::Call(call) => Some((&call.func_name, &call.args)),
-            _ => None,
+/// A macro that the parser has expanded, as `recognize_macro` reconstructs it.
+struct Macro<'a> {
+    fold: Fold,
+    filter: Option<&'a IdedExpr>,
+    body: &'a IdedExpr,
+}
+
+impl<'a> Macro<'a> {
+    fn unfiltered(fold: Fold, body: &'a IdedExpr) -> Self {
+        Self {
+            fold,
+            filter: None,
+            body,
         }
-    }
-    let (filter, addition) = match parts(&comprehension.loop_step)? {
-        ("_&&_", [_, body]) => return Some((Fold::All, None, body)),
-        ("_||_", [_, body]) => return Some((Fold::Exists, None, body)),
-        ("_?_:_", [filter, addition, _]) => (Some(filter), addition),
-        _ => (None, &comprehension.loop_step),
-    };
-    // `map` and `filter` add a one-element list to the result. `exists_one` adds 1 to a counter,
-    // and its body is the condition for doing so.
-    match &parts(addition)?.1.last()?.expr {
-        Expr::List(added) => Some((Fold::List, filter, added.elements.first()?)),
-        _ => Some((Fold::ExistsOne, None, filter?)),
     }
 }
 
-/// Lowers a call of a function, a method or a macro. A method gets a name that starts with `.`, and
-/// its receiver becomes the first argument.
-fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
-    let lower_child = |expression| lower(expression, depth + 1);
-    let (name, arguments) = (call.func_name.as_str(), call.args.as_slice());
-    let plain = |name: String, receiver: Option<_>| {
-        let all = receiver.into_iter().chain(arguments).map(lower_child);
-        Ok(Node::Call(name, all.collect::<Result<_, String>>()?))
+/// The parser expands macros such as `all` and `map` into a generic loop. This function recognizes
+/// the macro by the loop's step expression:
+///
+/// ```text
+/// all(x, body)           result && body
+/// exists(x, body)        result || body
+/// map(x, body)           result + [body]
+/// map(x, filter, body)   filter ? result + [body] : result
+/// filter(x, filter)      filter ? result + [x] : result
+/// exists_one(x, body)    body ? result + 1 : result
+/// ```
+fn recognize_macro(comprehension: &ComprehensionExpr) -> Option<Macro<'_>> {
+    let step = &comprehension.loop_step;
+    let (filter, addition) = match operator_and_operands(step)? {
+        ("_&&_", [_, body]) => return Some(Macro::unfiltered(Fold::All, body)),
+        ("_||_", [_, body]) => return Some(Macro::unfiltered(Fold::Exists, body)),
+        ("_?_:_", [condition, addition, _]) => (Some(condition), addition),
+        _ => (None, step),
     };
+    let (_, operands) = operator_and_operands(addition)?;
+    match &operands.last()?.expr {
+        // `result + [body]`
+        Expr::List(added) => Some(Macro {
+            fold: Fold::List,
+            filter,
+            body: added.elements.first()?,
+        }),
+        // `result + 1`. In `exists_one`, the condition is the body.
+        _ => Some(Macro::unfiltered(Fold::ExistsOne, filter?)),
+    }
+}
+
+fn operator_and_operands(expression: &IdedExpr) -> Option<(&str, &[IdedExpr])> {
+    match &expression.expr {
+        Expr::Call(call) => Some((&call.func_name, &call.args)),
+        _ => None,
+    }
+}
+
+/// Lowers a call of a function, an operator, a method or a macro.
+fn lower_call(call: &CallExpr, depth: usize) -> Result<Node, String> {
+    let (name, arguments) = (call.func_name.as_str(), call.args.as_slice());
     let Some(target) = call.target.as_deref() else {
-        if let ("_?._", [operand, field]) = (name, arguments)
-            && let Expr::Literal(LiteralValue::String(field)) = &field.expr
-        {
-            return Ok(Node::Select(
-                lower_child(operand)?.into(),
-                field.inner().to_owned(),
-                Access::Optional,
-            ));
-        }
-        return plain(name.trim_start_matches('.').to_owned(), None);
+        return lower_function(name, arguments, depth);
     };
     if let ("bind", [variable, value, body]) = (name, arguments)
         && dotted(target).is_some_and(|library| library == "cel")
     {
-        let Expr::Ident(variable) = &variable.expr else {
-            return Err("cel.bind() variable names must be simple identifiers".to_owned());
-        };
-        // Lower `cel.bind` to `optional.of(value).optMap(variable, body).value()`.
-        let bound = Node::Loop(Box::new(Loop {
-            fold: Fold::OptMap,
-            range: Node::Call("optional.of".to_owned(), vec![lower_child(value)?]),
-            names: vec![variable.clone()],
-            filter: None,
-            body: lower_child(body)?,
-        }));
-        return Ok(Node::Call(".value".to_owned(), vec![bound]));
+        return lower_bind(variable, value, body, depth);
     }
-    // These macros are not expanded by the parser. Their first arguments name the loop variables.
-    let (fold, variable_count) = match (name, arguments.len()) {
-        ("all", 3) => (Fold::All, 2),
-        ("exists", 3) => (Fold::Exists, 2),
-        ("existsOne" | "exists_one", 3) => (Fold::ExistsOne, 2),
-        ("transformList", 3 | 4) => (Fold::List, 2),
-        ("transformMap", 3 | 4) => (Fold::Map, 2),
-        ("transformMapEntry", 3 | 4) => (Fold::MapEntries, 2),
-        ("sortBy", 2) => (Fold::SortBy, 1),
-        ("optMap", 2) => (Fold::OptMap, 1),
-        ("optFlatMap", 2) => (Fold::OptFlatMap, 1),
-        _ => {
-            let qualified = dotted(target).map(|library| format!("{library}.{name}"));
-            // `ip.f()` can call the library function `ip.f`, or the method `f` of a variable named
-            // `ip`. The library function is chosen only if it has a signature with this many
-            // arguments.
-            return match qualified.filter(|name| {
-                signatures::of(name)
-                    .iter()
-                    .any(|signature| signature.parameters.len() == arguments.len())
-            }) {
-                Some(name) => plain(name, None),
-                None => plain(format!(".{name}"), Some(target)),
-            };
+    if let Some((fold, variable_count)) = unexpanded_macro(name, arguments.len()) {
+        let (variables, rest) = arguments.split_at(variable_count);
+        return lower_macro(fold, target, variables, rest, depth);
+    }
+    // `ip.f()` can call the library function `ip.f`, or the method `f` of a variable named `ip`.
+    if let Some(library) = dotted(target) {
+        let function = format!("{library}.{name}");
+        if has_signature(&function, arguments.len()) {
+            return Ok(Node::Call(function, lower_all(arguments, depth)?));
         }
+    }
+    // A method gets a name that starts with `.`, and its receiver becomes the first argument.
+    let with_receiver = std::iter::once(target).chain(arguments);
+    Ok(Node::Call(
+        format!(".{name}"),
+        lower_all(with_receiver, depth)?,
+    ))
+}
+
+fn has_signature(function: &str, argument_count: usize) -> bool {
+    signatures::of(function)
+        .iter()
+        .any(|signature| signature.parameters.len() == argument_count)
+}
+
+/// Lowers the children of a node that is at `depth`.
+fn lower_all<'a>(
+    children: impl IntoIterator<Item = &'a IdedExpr>,
+    depth: usize,
+) -> Result<Vec<Node>, String> {
+    children
+        .into_iter()
+        .map(|child| lower(child, depth + 1))
+        .collect()
+}
+
+/// Lowers a call without a receiver, which is a function or an operator.
+fn lower_function(name: &str, arguments: &[IdedExpr], depth: usize) -> Result<Node, String> {
+    // The parser also represents the optional selection `a.?b` as such a call.
+    if let ("_?._", [operand, field]) = (name, arguments)
+        && let Expr::Literal(LiteralValue::String(field_name)) = &field.expr
+    {
+        return Ok(Node::Select(
+            lower(operand, depth + 1)?.into(),
+            field_name.inner().to_owned(),
+            Access::Optional,
+        ));
+    }
+    let function = name.trim_start_matches('.').to_owned();
+    Ok(Node::Call(function, lower_all(arguments, depth)?))
+}
+
+/// Lowers `cel.bind(variable, value, body)` to `optional.of(value).optMap(variable, body).value()`.
+fn lower_bind(
+    variable: &IdedExpr,
+    value: &IdedExpr,
+    body: &IdedExpr,
+    depth: usize,
+) -> Result<Node, String> {
+    let Expr::Ident(name) = &variable.expr else {
+        return Err("cel.bind() variable names must be simple identifiers".to_owned());
     };
-    let (names, rest) = arguments.split_at(variable_count);
-    let names = names.iter().map(|name| match &name.expr {
+    let bound = Node::Loop(Box::new(Loop {
+        fold: Fold::OptMap,
+        range: Node::Call("optional.of".to_owned(), vec![lower(value, depth + 1)?]),
+        names: vec![name.clone()],
+        filter: None,
+        body: lower(body, depth + 1)?,
+    }));
+    Ok(Node::Call(".value".to_owned(), vec![bound]))
+}
+
+/// If a method call is a macro that the parser does not expand, returns its fold, and how many of
+/// its first arguments are loop variables.
+fn unexpanded_macro(name: &str, argument_count: usize) -> Option<(Fold, usize)> {
+    const ONE_VARIABLE: usize = 1;
+    const TWO_VARIABLES: usize = 2;
+    match (name, argument_count) {
+        ("all", 3) => Some((Fold::All, TWO_VARIABLES)),
+        ("exists", 3) => Some((Fold::Exists, TWO_VARIABLES)),
+        ("existsOne" | "exists_one", 3) => Some((Fold::ExistsOne, TWO_VARIABLES)),
+        ("transformList", 3 | 4) => Some((Fold::List, TWO_VARIABLES)),
+        ("transformMap", 3 | 4) => Some((Fold::Map, TWO_VARIABLES)),
+        ("transformMapEntry", 3 | 4) => Some((Fold::MapEntries, TWO_VARIABLES)),
+        ("sortBy", 2) => Some((Fold::SortBy, ONE_VARIABLE)),
+        ("optMap", 2) => Some((Fold::OptMap, ONE_VARIABLE)),
+        ("optFlatMap", 2) => Some((Fold::OptFlatMap, ONE_VARIABLE)),
+        _ => None,
+    }
+}
+
+/// Lowers a macro such as `range.transformList(i, v, filter, body)`. `rest` has the arguments after
+/// the `variables`: an optional filter, and the body.
+fn lower_macro(
+    fold: Fold,
+    range: &IdedExpr,
+    variables: &[IdedExpr],
+    rest: &[IdedExpr],
+    depth: usize,
+) -> Result<Node, String> {
+    let lower_child = |expression| lower(expression, depth + 1);
+    let names = variables.iter().map(|variable| match &variable.expr {
         Expr::Ident(name) => Ok(name.clone()),
         _ => Err("argument must be a simple name"),
     });
-    let (body, filter) = rest.split_last().ok_or("unsupported macro")?;
+    let (filter, body) = match rest {
+        [body] => (None, body),
+        [filter, body] => (Some(filter), body),
+        _ => return Err("unsupported macro".to_owned()),
+    };
     Ok(Node::Loop(Box::new(Loop {
         fold,
-        range: lower_child(target)?,
+        range: lower_child(range)?,
         names: names.collect::<Result<_, _>>()?,
-        filter: filter.first().map(lower_child).transpose()?,
+        filter: filter.map(lower_child).transpose()?,
         body: lower_child(body)?,
     })))
 }

@@ -45,8 +45,11 @@ enum Author {
 }
 
 impl Cache {
+    /// Adds an expression. If the cache is full, all tenants' expressions are evicted first. If
+    /// that frees too little, the whole cache is cleared.
     fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
-        let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
+        let size_of_entry =
+            |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
         // Tenants' expressions also have their own limit, a share of the process's memory.
         if self.size > MAX_CACHED_BYTES || self.tenant_size > memory::REGULAR_EXPRESSIONS.bytes() {
             self.tenant_size = 0;
@@ -55,15 +58,15 @@ impl Cache {
             self.size = self
                 .by_text
                 .iter()
-                .map(|(text, (compiled, _))| size(text, compiled))
+                .map(|(text, (compiled, _))| size_of_entry(text, compiled))
                 .sum();
             if self.size > MAX_CACHED_BYTES / 4 * 3 {
                 *self = Cache::default();
             }
         }
-        self.size += size(text, &compiled);
+        self.size += size_of_entry(text, &compiled);
         if author == Author::Tenant {
-            self.tenant_size += size(text, &compiled);
+            self.tenant_size += size_of_entry(text, &compiled);
         }
         self.by_text.insert(text.into(), (compiled, author));
     }
@@ -135,11 +138,13 @@ impl Patterns {
                 "expression is longer than {MAX_TEXT_BYTES} bytes"
             )));
         }
-        let compiled = compiled(text);
+        let expression = compiled(text);
         if self.seen.insert(text.into()) {
-            self.size += compiled.size;
+            self.size += expression.size;
         }
-        compiled.regex.as_ref().map_err(BadPattern::clone)?;
+        if let Err(error) = &expression.regex {
+            return Err(error.clone());
+        }
         self.fit().map_err(|error| BadPattern(error.to_string()))
     }
 
@@ -195,9 +200,9 @@ fn compile(text: &str) -> Compiled {
                 break Err("expression nests or repeats too much".to_owned());
             }
             Err(other) => {
-                let text = other.to_string();
+                let message = other.to_string();
                 // The error spans several lines, of which the last gives the cause.
-                let last = text.lines().last().unwrap_or_default().trim();
+                let last = message.lines().last().unwrap_or_default().trim();
                 break Err(last.trim_start_matches("error: ").to_owned());
             }
         }
@@ -215,15 +220,18 @@ fn translated(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 8);
-    // `class` is `Some` inside a character class, such as `[a-z]`.
-    let (mut rest, mut class) = (text, None::<usize>);
+    let mut rest = text;
+    // This is true inside a character class, such as `[a-z]`.
+    let mut is_in_class = false;
     while let Some(character) = rest.chars().next() {
         let mut consumed = character.len_utf8();
-        match (character, class) {
-            ('\\', None) if rest.starts_with(r"\Q") => {
+        match (character, is_in_class) {
+            // `\Q...\E` quotes literal text. The `regex` crate lacks that syntax.
+            ('\\', false) if rest.starts_with(r"\Q") => {
                 let quoted = rest[2..].split(r"\E").next().unwrap_or_default();
                 out.push_str(&regex::escape(quoted));
-                consumed = rest.len().min(quoted.len() + 4);
+                // The closing `\E` may be missing.
+                consumed = rest.len().min(r"\Q\E".len() + quoted.len());
             }
             ('\\', _) => {
                 consumed += rest[1..].chars().next().map_or(0, char::len_utf8);
@@ -233,19 +241,9 @@ fn translated(text: &str) -> Cow<'_, str> {
                 {
                     consumed = rest.find('}').map_or(consumed, |end| end + 1);
                 }
-                out.push_str(match &rest[..consumed] {
-                    r"\d" => "[0-9]",
-                    r"\D" => "[^0-9]",
-                    r"\w" => "[0-9A-Za-z_]",
-                    r"\W" => "[^0-9A-Za-z_]",
-                    r"\s" => r"[\t\n\f\r ]",
-                    r"\S" => r"[^\t\n\f\r ]",
-                    r"\<" => "<",
-                    r"\>" => ">",
-                    other => other,
-                });
+                out.push_str(translated_escape(&rest[..consumed]));
             }
-            ('[', None) => {
+            ('[', false) => {
                 out.push('[');
                 let negated = rest[1..].starts_with('^');
                 if negated {
@@ -257,27 +255,45 @@ fn translated(text: &str) -> Cow<'_, str> {
                     out.push_str("\\]");
                     consumed += 1;
                 }
-                class = Some(out.len());
+                is_in_class = true;
             }
-            ('[', Some(_)) if rest.starts_with("[:") && rest.contains(":]") => {
+            // A named class, such as `[:alpha:]`, is copied unchanged.
+            ('[', true) if rest.starts_with("[:") && rest.contains(":]") => {
                 consumed = rest.find(":]").map_or(1, |end| end + 2);
                 out.push_str(&rest[..consumed]);
             }
-            ('[' | '&' | '~', Some(_)) => {
+            // In a class, the crate reads `[` as a nested class, and `&&`, `~~` and `--` as set
+            // operations. They are literals in Go, so escape them.
+            ('[' | '&' | '~', true) => {
                 out.push('\\');
                 out.push(character);
             }
-            ('-', Some(_)) if rest.starts_with("--") => out.push_str("\\-"),
-            (']', Some(_)) => {
+            ('-', true) if rest.starts_with("--") => out.push_str("\\-"),
+            (']', true) => {
                 out.push(']');
-                class = None;
+                is_in_class = false;
             }
-            ('{', None) if !is_repetition(&rest[1..]) => out.push_str("\\{"),
+            ('{', false) if !is_repetition(&rest[1..]) => out.push_str("\\{"),
             _ => out.push(character),
         }
         rest = &rest[consumed..];
     }
     Cow::Owned(out)
+}
+
+fn translated_escape(escape: &str) -> &str {
+    match escape {
+        r"\d" => "[0-9]",
+        r"\D" => "[^0-9]",
+        r"\w" => "[0-9A-Za-z_]",
+        r"\W" => "[^0-9A-Za-z_]",
+        r"\s" => r"[\t\n\f\r ]",
+        r"\S" => r"[^\t\n\f\r ]",
+        // The `regex` crate would read these two as word boundaries.
+        r"\<" => "<",
+        r"\>" => ">",
+        other => other,
+    }
 }
 
 /// Whether `rest` starts with the remainder of a repetition: `2}`, `2,}` or `2,5}`.

@@ -37,11 +37,12 @@ pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Resul
     };
     // Fail if the patterns that were used so far are already too large in total.
     budget.patterns.fit().map_err(Failure::of)?;
+    // Charge for parsing, from the text alone.
     spend(budget, text.len() * TICKS_PER_BYTE)?;
-    let classes = count(text, &[r"\p", r"\P"]);
-    budget.spend_total_only(
-        classes * TICKS_PER_CLASS + folded_classes(text, &[]) * TICKS_PER_FOLDED_CLASS,
-    )?;
+    let unicode_ticks = count(text, &[r"\p", r"\P"]) * TICKS_PER_CLASS;
+    let folding_ticks = folded_classes(text, &[]) * TICKS_PER_FOLDED_CLASS;
+    budget.spend_total_only(unicode_ticks + folding_ticks)?;
+    // Compile the pattern, and charge for the size of its automaton.
     spend(
         budget,
         pattern::compiled_for_tenant(text).size / COMPILED_BYTES_PER_TICK,
@@ -54,32 +55,48 @@ fn count(text: &str, parts: &[&str]) -> usize {
 
 /// An upper bound on the wide character classes that must be case-folded. `also_wide` lists further
 /// escapes that count as wide.
+///
+/// The result is 0 unless the pattern has the flag `i` and a wide class. Otherwise it is the number
+/// of wide classes, plus the number of nested classes and set operations. For example,
+/// `(?i)[a\S]` gives 1, and `(?i)[a[a[a\S]]]` gives 3.
 pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
-    let ignores_case = text.split("(?").skip(1).any(|group| {
+    if !ignores_case(text) {
+        return 0;
+    }
+    let escapes = [
+        r"\p", r"\P", r"\D", r"\S", r"\W", r"\x", r"\u", r"\U", "[:^",
+    ];
+    let wide = non_ascii_ranges(text) + count(text, &escapes) + count(text, also_wide);
+    if wide == 0 {
+        return 0;
+    }
+    let Ok(tree) = ast::parse::Parser::new().parse(text) else {
+        return wide;
+    };
+    let Ok(refolds) = ast::visit(&tree, Refolds(0));
+    wide + refolds
+}
+
+/// Whether a group such as `(?i)` or `(?mi:...)` has the flag `i`.
+fn ignores_case(text: &str) -> bool {
+    text.split("(?").skip(1).any(|group| {
         let mut flags = group
             .chars()
             .take_while(|flag| !matches!(flag, ':' | ')' | '<'));
         flags.any(|flag| flag == 'i')
-    });
-    if !ignores_case {
-        return 0;
-    }
-    // A range that ends in a non-ASCII character, such as `a-é`, counts as wide.
-    let range_ends = text.split('-').skip(1);
-    let literal_ranges =
-        range_ends.filter(|end| !end.trim_start().bytes().take(2).all(|byte| byte.is_ascii()));
-    let escapes = [
-        r"\p", r"\P", r"\D", r"\S", r"\W", r"\x", r"\u", r"\U", "[:^",
-    ];
-    let wide = literal_ranges.count() + count(text, &escapes) + count(text, also_wide);
-    if wide == 0 {
-        return 0;
-    }
-    let tree = ast::parse::Parser::new().parse(text);
-    wide + tree.map_or(0, |tree| {
-        let Ok(folds) = ast::visit(&tree, Refolds(0));
-        folds
     })
+}
+
+/// An upper bound on the ranges that end in a non-ASCII character, such as `a-é`.
+fn non_ascii_ranges(text: &str) -> usize {
+    let after_dashes = text.split('-').skip(1);
+    after_dashes
+        .filter(|rest| {
+            // Two bytes are examined, so that a backslash cannot hide the character.
+            let mut range_end = rest.trim_start().bytes().take(2);
+            range_end.any(|byte| !byte.is_ascii())
+        })
+        .count()
 }
 
 /// Counts nested classes and set operations. Each of them folds the case of its contents again.

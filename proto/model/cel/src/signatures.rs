@@ -134,7 +134,9 @@ pub(crate) fn of(name: &str) -> &'static [Signature] {
         let mut all: HashMap<_, Vec<_>> = HashMap::new();
         for line in TABLE.lines() {
             let mut columns = line.split(':').map(str::trim);
-            let [names, parameters, result] = [(); 3].map(|()| columns.next().unwrap_or_default());
+            let names = columns.next().unwrap_or_default();
+            let parameters = columns.next().unwrap_or_default();
+            let result = columns.next().unwrap_or_default();
             for name in names.split(' ') {
                 let parameters = parameters.split_whitespace().collect();
                 all.entry(name)

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// A scalar or opaque type: its name as the module `signatures` spells it, and its maximum
-    /// size.
+    /// A scalar or opaque type: its name, such as `string`, and its maximum size, such as the
+    /// length of a string.
     Simple(&'static str, u64),
     /// The type of the items, and their maximum number.
     List(Rc<Type>, u64),
@@ -21,6 +21,7 @@ impl Type {
     pub const DYN: Type = Type::named("dyn");
     pub const BOOL: Type = Type::named("bool");
 
+    /// A simple type whose values have a fixed size, which counts as 1.
     pub const fn named(name: &'static str) -> Type {
         Type::Simple(name, 1)
     }
@@ -57,19 +58,24 @@ impl Type {
         }
     }
 
-    /// The common supertype, or `None` if the types conflict.
+    /// The common supertype, or `None` if the types conflict. `dyn` and `null` conflict with no
+    /// type.
     pub(crate) fn join(&self, other: &Type) -> Option<Type> {
+        let is_dyn_or_null = |candidate: &Type| matches!(candidate.name(), "dyn" | "null_type");
+        if is_dyn_or_null(self) || is_dyn_or_null(other) {
+            return Some(Type::DYN);
+        }
         let size = self.size().max(other.size());
-        let accepts_any = |candidate: &Type| matches!(candidate.name(), "dyn" | "null_type");
-        Some(match (self, other) {
-            _ if accepts_any(self) || accepts_any(other) => Type::DYN,
+        let joined = match (self, other) {
             (Type::Simple(a, _), Type::Simple(b, _)) if a == b => Type::Simple(a, size),
-            (Type::List(a, _), Type::List(b, _)) => Type::List(a.join(b)?.into(), size),
-            (Type::Map(key, a, _), Type::Map(_, b, _)) => Type::Map(key, a.join(b)?.into(), size),
-            (Type::Optional(a), Type::Optional(b)) => Type::Optional(a.join(b)?.into()),
+            (Type::List(a, _), Type::List(b, _)) => Type::List(Rc::new(a.join(b)?), size),
+            (Type::Map(key, a, _), Type::Map(_, b, _)) => Type::Map(key, Rc::new(a.join(b)?), size),
+            (Type::Optional(a), Type::Optional(b)) => Type::Optional(Rc::new(a.join(b)?)),
+            // Object types are compared by identity, and not field by field.
             (Type::Object(a), Type::Object(b)) if Rc::ptr_eq(a, b) => self.clone(),
             (Type::Object(_), Type::Object(_)) => Type::DYN,
             _ => return None,
-        })
+        };
+        Some(joined)
     }
 }

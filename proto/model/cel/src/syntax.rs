@@ -73,13 +73,9 @@ impl Node {
             Node::Struct(_, fields) => fields.iter().any(|(_, value, _)| uses(value)),
             Node::Loop(comprehension) => {
                 let is_shadowed = comprehension.names.iter().any(|name| name == variable);
-                uses(&comprehension.range)
-                    || (!is_shadowed
-                        && comprehension
-                            .filter
-                            .iter()
-                            .chain([&comprehension.body])
-                            .any(uses))
+                let is_used_inside =
+                    || comprehension.filter.as_ref().is_some_and(uses) || uses(&comprehension.body);
+                uses(&comprehension.range) || (!is_shadowed && is_used_inside())
             }
         }
     }
@@ -107,13 +103,19 @@ pub(crate) fn unescape(field: &str) -> Cow<'_, str> {
     }
     let (mut name, mut rest) = (String::new(), field);
     while let Some(first) = rest.chars().next() {
-        let first = &rest[..first.len_utf8()];
-        let escape = ESCAPES
+        match ESCAPES
             .into_iter()
-            .find(|(escape, _)| rest.starts_with(escape));
-        let (escaped, unescaped) = escape.unwrap_or((first, first));
-        name.push_str(unescaped);
-        rest = &rest[escaped.len()..];
+            .find(|(escaped, _)| rest.starts_with(escaped))
+        {
+            Some((escaped, unescaped)) => {
+                name.push_str(unescaped);
+                rest = &rest[escaped.len()..];
+            }
+            None => {
+                name.push(first);
+                rest = &rest[first.len_utf8()..];
+            }
+        }
     }
     name.into()
 }

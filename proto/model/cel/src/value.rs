@@ -185,14 +185,19 @@ impl Value {
         }
     }
 
+    /// The ticks for comparing two values, not counting their items or members.
+    fn comparison_cost(&self, other: &Value) -> usize {
+        2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK
+    }
+
     pub(crate) fn compare(&self, other: &Value, budget: &mut Budget) -> Result<Ordering, Failure> {
-        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK)?;
+        budget.spend(self.comparison_cost(other))?;
         self.order(other).ok_or(Failure::NoSuchOverload)
     }
 
     pub(crate) fn equals(&self, other: &Value, budget: &mut Budget) -> Result<bool, Failure> {
         use Value::*;
-        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK)?;
+        budget.spend(self.comparison_cost(other))?;
         Ok(match (self, other) {
             (List(a, ListKind::Atomic), List(b, _)) if a.len() == b.len() => {
                 for (a, b) in a.iter().zip(b.iter()) {
@@ -216,9 +221,9 @@ impl Value {
             (Map(a) | Object(a) | DeviceDomains(a), Map(b) | Object(b) | DeviceDomains(b))
                 if a.len() == b.len() =>
             {
-                for (a, b) in a.iter().zip(b.iter()) {
-                    if !Value::of_key(a.0).equals(&Value::of_key(b.0), budget)?
-                        || !a.1.equals(b.1, budget)?
+                for ((a_key, a_value), (b_key, b_value)) in a.iter().zip(b.iter()) {
+                    if !Value::of_key(a_key).equals(&Value::of_key(b_key), budget)?
+                        || !a_value.equals(b_value, budget)?
                     {
                         return Ok(false);
                     }

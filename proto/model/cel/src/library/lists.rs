@@ -15,6 +15,8 @@ pub(super) fn call(
     budget: &mut Budget,
 ) -> Result<Option<Value>, Failure> {
     use Value::*;
+    // Answer the calls that do not walk a list. All others take a list as their first argument, and
+    // are charged for each of its items.
     let (items, kind, rest) = match (name, arguments) {
         ("lists.range", [Int(end)]) => {
             budget.spend(usize::try_from(*end).unwrap_or(0).saturating_mul(COST_UNIT))?;
@@ -29,13 +31,7 @@ pub(super) fn call(
     Ok(Some(match (name, rest) {
         ("_+_", [List(more, _)]) => List(merge(items, more, kind, budget)?.into(), kind.clone()),
         (".distinct", []) => Value::list(merge(&[], items, &ListKind::Set, budget)?),
-        ("optional.unwrap" | ".unwrapOpt", []) => {
-            let present = items.iter().filter_map(|item| match item {
-                Optional(inner) => inner.as_deref().cloned().map(Ok),
-                _ => Some(Err(Failure::NoSuchOverload)),
-            });
-            Value::list(present.collect::<Result<Vec<_>, _>>()?)
-        }
+        ("optional.unwrap" | ".unwrapOpt", []) => present_values(items)?,
         (".reverse", []) => Value::list(items.iter().rev().cloned()),
         (".sort", []) => sort(
             items
@@ -47,49 +43,22 @@ pub(super) fn call(
         (".isSorted", []) => {
             let mut sorted = true;
             for pair in items.windows(2) {
-                sorted &= pair[0].compare(&pair[1], budget)?.is_le();
+                if pair[0].compare(&pair[1], budget)?.is_gt() {
+                    sorted = false;
+                }
             }
             Bool(sorted)
         }
-        (".sum", []) => match items.split_first() {
-            Some((first, rest)) => rest.iter().try_fold(first.clone(), |sum, item| {
-                standard::call("_+_", &[sum, item.clone()], budget)
-            })?,
-            None => Int(0),
-        },
-        (".min" | ".max", []) => {
-            let better = if name == ".min" {
-                Ordering::Less
-            } else {
-                Ordering::Greater
-            };
-            let mut best = items
-                .first()
-                .ok_or_else(|| Failure::of(format!("{} called on empty list", &name[1..])))?;
-            for item in items {
-                if item.compare(best, budget)? == better {
-                    best = item;
-                }
-            }
-            best.clone()
-        }
+        (".sum", []) => sum(items, budget)?,
+        (".min", []) => extreme(items, "min", Ordering::Less, budget)?,
+        (".max", []) => extreme(items, "max", Ordering::Greater, budget)?,
         (".indexOf", [item]) => Int(item
             .position(items.iter(), budget)?
             .map_or(-1, |at| at as i64)),
         (".lastIndexOf", [item]) => Int(item
             .position(items.iter().rev(), budget)?
             .map_or(-1, |at| (items.len() - 1 - at) as i64)),
-        (".slice", [Int(start), Int(end)]) => {
-            let range = usize::try_from(*start).ok().zip(usize::try_from(*end).ok());
-            let part = range.and_then(|(start, end)| items.get(start..end));
-            let out_of_range = || {
-                Failure::of(format!(
-                    "cannot slice({start}, {end}), list is length {}",
-                    items.len()
-                ))
-            };
-            Value::list(part.ok_or_else(out_of_range)?.to_vec())
-        }
+        (".slice", [Int(start), Int(end)]) => slice(items, *start, *end)?,
         (".flatten", []) => Value::list(flatten(items, 1, budget)?),
         (".flatten", [Int(depth @ 0..)]) => Value::list(flatten(items, *depth, budget)?),
         ("sets.contains", [List(other, _)]) => {
@@ -102,6 +71,56 @@ pub(super) fn call(
         ),
         _ => return Ok(None),
     }))
+}
+
+/// Returns the values of a list of optionals, without the empty ones.
+fn present_values(items: &[Value]) -> Evaluated {
+    let mut present: Vec<Value> = Vec::new();
+    for item in items {
+        let Value::Optional(inner) = item else {
+            return Err(Failure::NoSuchOverload);
+        };
+        if let Some(value) = inner.as_deref() {
+            present.push(value.clone());
+        }
+    }
+    Ok(Value::list(present))
+}
+
+fn sum(items: &[Value], budget: &mut Budget) -> Evaluated {
+    let Some((first, rest)) = items.split_first() else {
+        return Ok(Value::Int(0));
+    };
+    let mut total = first.clone();
+    for item in rest {
+        total = standard::call("_+_", &[total, item.clone()], budget)?;
+    }
+    Ok(total)
+}
+
+/// Returns the smallest item if `better` is `Less`, and the largest if it is `Greater`.
+fn extreme(items: &[Value], function: &str, better: Ordering, budget: &mut Budget) -> Evaluated {
+    let Some(mut best) = items.first() else {
+        return Err(Failure::of(format!("{function} called on empty list")));
+    };
+    for item in items {
+        if item.compare(best, budget)? == better {
+            best = item;
+        }
+    }
+    Ok(best.clone())
+}
+
+fn slice(items: &[Value], start: i64, end: i64) -> Evaluated {
+    if let (Ok(from), Ok(to)) = (usize::try_from(start), usize::try_from(end))
+        && let Some(part) = items.get(from..to)
+    {
+        return Ok(Value::list(part.to_vec()));
+    }
+    Err(Failure::of(format!(
+        "cannot slice({start}, {end}), list is length {}",
+        items.len()
+    )))
 }
 
 /// How many of `items` are among `others`.
@@ -140,9 +159,8 @@ fn merge(
             }
         };
         // Only the items of `more` are checked for duplicates.
-        if merged.len() >= items.len()
-            && let Some(at) = identity.position(identities.iter(), budget)?
-        {
+        let is_from_more = merged.len() >= items.len();
+        if is_from_more && let Some(at) = identity.position(identities.iter(), budget)? {
             merged[at] = item.clone();
         } else {
             merged.push(item.clone());

@@ -28,6 +28,7 @@ pub(super) fn call(
             Bool(matches!(ip.octets(), [224, 0, 0, _]))
         }
         (".isLinkLocalMulticast", [Ip(IpAddr::V6(ip))]) => {
+            // The prefix is `ffX2`, where X holds flags and 2 is the link-local scope.
             Bool(ip.segments()[0] & 0xff0f == 0xff02)
         }
         (".isGlobalUnicast", [Ip(ip)]) => Bool(
@@ -72,6 +73,7 @@ fn address(text: &str) -> Result<IpAddr, Failure> {
 
 fn range(text: &str) -> Result<IpNet, Failure> {
     let net = text.split_once('/').and_then(|(ip, digits)| {
+        // The length may not have a sign or leading zeros.
         let length = digits
             .parse::<u8>()
             .ok()

@@ -69,27 +69,33 @@ struct Parts<'a> {
 }
 
 /// Splits an absolute URL or an absolute path. Returns `None` for anything else.
+///
+/// ```text
+/// https://user@[::1]:443/a?k=1#f
+/// scheme: https   host: [::1]:443   hostname: ::1   port: 443   path: /a   query: k=1
+/// ```
 fn split(text: &str) -> Option<Parts<'_>> {
     let mut parts = Parts::default();
     let mut rest = text.split('#').next()?;
     (rest, parts.query) = rest.split_once('?').unwrap_or((rest, ""));
     let starts_with_hex_byte =
         |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let mut valid = !text.bytes().any(|byte| byte.is_ascii_control())
-        && rest.split('%').skip(1).all(starts_with_hex_byte);
+    // Control characters are invalid, and so is a malformed percent escape before the query.
+    let has_valid_escapes = rest.split('%').skip(1).all(starts_with_hex_byte);
+    if text.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes {
+        return None;
+    }
+    // Anything other than an absolute path must start with a scheme.
     if !rest.starts_with('/') {
         (parts.scheme, rest) = rest.split_once(':')?;
-        valid &= parts
-            .scheme
-            .starts_with(|first: char| first.is_ascii_alphabetic())
-            && parts
-                .scheme
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
+        if !is_scheme(parts.scheme) {
+            return None;
+        }
     }
     if let Some(after) = rest.strip_prefix("//") {
         let (authority, path) = after.split_at(after.find('/').unwrap_or(after.len()));
         (parts.host, parts.path) = (authority.rsplit('@').next()?, path);
+        // If the host ends in `]`, its colons belong to an IPv6 address, and there is no port.
         let port = parts
             .host
             .rsplit_once(':')
@@ -98,10 +104,19 @@ fn split(text: &str) -> Option<Parts<'_>> {
         if let Some(inner) = parts.hostname.strip_prefix('[') {
             parts.hostname = inner.strip_suffix(']')?;
         }
-        valid &= parts.port.bytes().all(|byte| byte.is_ascii_digit())
-            && !authority.contains([' ', '\\', '^', '`', '{', '|', '}']);
+        let is_port_numeric = parts.port.bytes().all(|byte| byte.is_ascii_digit());
+        if !is_port_numeric || authority.contains([' ', '\\', '^', '`', '{', '|', '}']) {
+            return None;
+        }
     } else if rest.starts_with('/') {
         parts.path = rest;
     }
-    valid.then_some(parts)
+    Some(parts)
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }

@@ -32,6 +32,7 @@ fn tokens(source: &str) -> Vec<Token> {
         trailing: String::new(),
     };
     let one_line = source.replace(['\n', '\r', '\x0b'], " ");
+    // The dummy token is a comma, because a comma is neither an operand nor a unary operator.
     let mut tokens = vec![token(TokComma, String::new())];
     let mut rest = source;
     loop {
@@ -50,7 +51,9 @@ fn tokens(source: &str) -> Vec<Token> {
         let (text, after) = rest.split_at(next.end);
         match (next.kind, tokens.last_mut()) {
             (TokWhitespace | TokComment, Some(last)) => last.trailing += &text.replace('\x0b', " "),
-            (TokString | TokBytes, _) => tokens.push(token(next.kind, quoted(text))),
+            (TokString | TokBytes, _) => {
+                tokens.push(token(next.kind, triple_quoted_if_multiline(text)))
+            }
             _ => tokens.push(token(next.kind, text.to_owned())),
         }
         rest = after;
@@ -58,7 +61,7 @@ fn tokens(source: &str) -> Vec<Token> {
 }
 
 /// Triples the quotes of a literal that has line breaks.
-fn quoted(literal: &str) -> String {
+fn triple_quoted_if_multiline(literal: &str) -> String {
     let (prefix, body) = literal.split_at(literal.find(['\'', '"']).unwrap_or(0));
     let two_quotes = body[..1].repeat(2);
     if body.contains(['\n', '\r']) && !body.starts_with(&two_quotes) {
@@ -74,6 +77,7 @@ fn unwrap_type_names(tokens: &mut [Token]) {
         if tokens[at].kind != TokLeftBrace {
             continue;
         }
+        // Walk backwards over the name before the brace, and blank out its parentheses.
         let mut depth = 0;
         for token in tokens[..at].iter_mut().rev() {
             match token.kind {
@@ -87,7 +91,9 @@ fn unwrap_type_names(tokens: &mut [Token]) {
     }
 }
 
-/// Rewrites `!-x` as `!(-x)`, and `-!x` as `-(!x)`.
+/// Rewrites `!-x` as `!(-x)`, and `-!x` as `-(!x)`. The parenthesis is opened between two different
+/// unary operators. It is closed where the operand ends, after any selections, calls and indexes:
+/// `!-a.b[0] || c` becomes `!(-a.b[0]) || c`.
 fn nest_unary_operators(tokens: &mut [Token]) {
     // For each added parenthesis that is not closed yet, the bracket nesting depth at which it was
     // opened.
@@ -98,12 +104,13 @@ fn nest_unary_operators(tokens: &mut [Token]) {
         let kind = tokens[at].kind;
         let previous = &mut tokens[at - 1];
         let follows_operand = ends_operand(previous.kind);
-        if follows_operand && !matches!(kind, TokDot | TokLeftParen | TokLeftBracket | TokLeftBrace)
-        {
+        let extends_operand = matches!(kind, TokDot | TokLeftParen | TokLeftBracket | TokLeftBrace);
+        if follows_operand && !extends_operand {
             while open.pop_if(|opened| *opened == depth).is_some() {
                 previous.text.push(')');
             }
         }
+        // After an operand, a minus sign is a subtraction.
         let is_unary = !follows_operand && matches!(kind, TokExclamation | TokMinus);
         if is_unary && previous_unary.is_some_and(|operator| operator != kind) {
             previous.text.push('(');
