@@ -32,7 +32,10 @@ pub fn size(config: &Config, json_len: usize) -> usize {
     let Config::Gateway(gateway) = config else {
         return json_len;
     };
-    let missing_digits = |port: &Port| 4 - port.node_port.checked_ilog10().unwrap_or(0) as usize;
+    let missing_digits = |port: &Port| {
+        let digits = 1 + port.node_port.checked_ilog10().unwrap_or(0) as usize;
+        5 - digits
+    };
     json_len + gateway.ports.iter().map(missing_digits).sum::<usize>()
 }
 
@@ -54,7 +57,11 @@ fn route_cost(route: &Route) -> usize {
         parameters.filter(|parameter| parameter.is_regex).count() + usize::from(is_path)
     };
     let entries = route.parents.len() * route.hostnames.len().max(1) * matches().count();
-    let compiled: usize = matches().filter(|_| !route.is_closed).map(regexes).sum();
+    let compiled: usize = if route.is_closed {
+        0
+    } else {
+        matches().map(regexes).sum()
+    };
     entries * ENTRY_COST + compiled * REGEX_COST + route.services.len() * SERVICE_COST
 }
 

@@ -210,15 +210,15 @@ impl Rule {
     /// Whether this rule is a *guard*: it sends no request to any backend. Such a rule can be used
     /// to hide a path.
     pub fn is_guard(&self) -> bool {
-        let responds = |filters: &[Filter]| {
+        let responds_itself = |filters: &[Filter]| {
             filters
                 .iter()
                 .any(|filter| matches!(filter, Filter::Redirect(_) | Filter::Unsupported))
         };
         let is_unused = |backend: &Backend| {
-            backend.weight == 0 || backend.service.is_none() || responds(&backend.filters)
+            backend.weight == 0 || backend.service.is_none() || responds_itself(&backend.filters)
         };
-        responds(&self.filters) || self.backends.iter().all(is_unused)
+        responds_itself(&self.filters) || self.backends.iter().all(is_unused)
     }
 }
 
@@ -227,6 +227,7 @@ impl Port {
     pub fn listener(&self, host: &str) -> Option<&Listener> {
         let listeners = self.listeners.iter();
         let matching = listeners.filter(|listener| hostname::matches(&listener.hostname, host));
+        // An exact match wins, and otherwise the longest wildcard.
         matching.max_by_key(|listener| (listener.hostname == host, listener.hostname.len()))
     }
 

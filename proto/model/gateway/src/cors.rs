@@ -58,7 +58,11 @@ impl Cors {
         let any = HeaderValue::from_static("*");
         // `one_label` selects ingress-nginx's behaviour, in which `*` is returned literally.
         let is_for_any = self.one_label && self.allow_origins == ["*"];
-        let origin = is_for_any.then_some(&any).or(request.get(header::ORIGIN));
+        let origin = if is_for_any {
+            Some(&any)
+        } else {
+            request.get(header::ORIGIN)
+        };
         let Some(origin) =
             origin.filter(|value| value.to_str().is_ok_and(|text| self.allows(text)))
         else {
@@ -71,7 +75,7 @@ impl Cors {
         }
         // Browsers take `*` literally in a request with credentials, so an allowed `*` is replaced
         // by the method or the headers that the preflight requested.
-        let mut list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
+        let mut add_list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
             let value = match requested {
                 Some(requested) if values.iter().any(|allowed| allowed == "*") => {
                     request.get(requested).cloned()
@@ -79,22 +83,24 @@ impl Cors {
                 _ if values.is_empty() => None,
                 _ => HeaderValue::try_from(values.join(", ")).ok(),
             };
-            headers.extend(value.map(|value| (name, value)));
+            if let Some(value) = value {
+                headers.insert(name, value);
+            }
         };
-        list(
+        add_list(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             &self.expose_headers,
             None,
         );
         if is_preflight(method, request) {
             let requested = Some(header::ACCESS_CONTROL_REQUEST_METHOD);
-            list(
+            add_list(
                 header::ACCESS_CONTROL_ALLOW_METHODS,
                 &self.allow_methods,
                 requested,
             );
             let requested = Some(header::ACCESS_CONTROL_REQUEST_HEADERS);
-            list(
+            add_list(
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
                 &self.allow_headers,
                 requested,

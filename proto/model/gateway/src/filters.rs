@@ -202,11 +202,21 @@ impl Redirect {
         let request_scheme = if url.is_tls { "https" } else { "http" };
         let scheme = self.scheme.as_deref().unwrap_or(request_scheme);
         let default_port = if scheme == "https" { 443 } else { 80 };
-        let port = self.port.or(self.scheme.is_none().then_some(url.port));
-        let port = port.filter(|port| *port != default_port);
-        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        let port = match self.port {
+            Some(port) => port,
+            None if self.scheme.is_some() => default_port,
+            None => url.port,
+        };
+        let port_suffix = if port == default_port {
+            String::new()
+        } else {
+            format!(":{port}")
+        };
         let host = self.hostname.as_deref().unwrap_or(url.host);
-        format!("{scheme}://{host}{port}{}", url.target(self.path.as_ref()))
+        format!(
+            "{scheme}://{host}{port_suffix}{}",
+            url.target(self.path.as_ref())
+        )
     }
 }
 

@@ -69,7 +69,7 @@ impl Matcher {
             )
             .to_owned()
         };
-        let expected = |parameter: &Parameter| {
+        let compile = |parameter: &Parameter| {
             if parameter.is_regex && is_closed {
                 Ok(Expected::Prefix(literal_prefix(&parameter.value)))
             } else if parameter.is_regex {
@@ -84,10 +84,10 @@ impl Matcher {
                 ":path" => Subject::Path,
                 name => Subject::Header(crate::filters::header_name(name)?),
             };
-            conditions.push((subject, expected(header)?));
+            conditions.push((subject, compile(header)?));
         }
         for parameter in &given.query {
-            conditions.push((Subject::Query(parameter.name.clone()), expected(parameter)?));
+            conditions.push((Subject::Query(parameter.name.clone()), compile(parameter)?));
         }
         if let Path::Regex(expression) = &given.path {
             let expected = if is_closed {
@@ -148,6 +148,7 @@ impl Subject {
         request: Request<'a>,
         cpu_budget: &mut CpuBudget,
     ) -> Result<Option<Cow<'a, [u8]>>, TooCostly> {
+        // A value that can be borrowed is returned at once. Other results are charged below.
         let value = match self {
             Self::Path => return Ok(Some(request.path.as_bytes().into())),
             Self::Header(name) => {

@@ -44,6 +44,7 @@ impl PathError {
 /// # Errors
 /// The path leaves the root, or has a dot segment that only some backends recognize, such as `..;`.
 pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
+    // As a fast check, a dot segment needs a dot after a separator, or a percent escape.
     let is_suspect = |pair: &[u8]| matches!(pair, [b'/' | b'\\', b'.'] | [b'%', _]);
     if !sent.as_bytes().windows(2).any(is_suspect) || !has_dot_segment(sent) {
         return Ok(sent.into());
@@ -58,6 +59,7 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
                 let parent = kept.iter().rposition(|name| !name.is_empty());
                 kept.truncate(parent.ok_or(PathError::AboveRoot)?);
             }
+            // Only some backends see a dot segment here, as in `..;` or `..%2Fb`.
             _ if has_dot_segment(segment) => {
                 return Err(PathError::AmbiguousSegment);
             }
@@ -66,6 +68,8 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
                 continue;
             }
         }
+        // The segment was `.` or `..`. If it was the last one, the path ends in a slash: `/a/b/..`
+        // becomes `/a/`.
         if segments.peek().is_none() {
             kept.push("");
         }
@@ -77,6 +81,7 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
 fn has_dot_segment(path: &str) -> bool {
     // The number of dots in the current segment, or `None` once it has another character.
     let mut dots = Some(0_usize);
+    // The added slash ends the last segment.
     for (byte, _) in decode(path).chain([(b'/', false)]) {
         dots = match byte {
             b'/' | b'\\' | b';' if matches!(dots, Some(1 | 2)) => return true,
@@ -91,15 +96,19 @@ fn has_dot_segment(path: &str) -> bool {
 /// The canonical spelling of a path. Repeated slashes are merged, printable ASCII is unescaped, and
 /// all other bytes are percent-encoded in upper case. `%2F`, `%25`, `%3F` and `%23` stay escaped.
 pub fn normal(resolved: &str) -> Cow<'_, str> {
-    let mut previous = 0;
-    let is_ordinary =
-        |byte| (std::mem::replace(&mut previous, byte), byte) != (b'/', b'/') && is_literal(byte);
+    let mut previous = 0_u8;
+    let is_ordinary = |byte: u8| {
+        let is_repeated_slash = previous == b'/' && byte == b'/';
+        previous = byte;
+        !is_repeated_slash && is_literal(byte)
+    };
     if resolved.bytes().all(is_ordinary) {
         return resolved.into();
     }
     let mut normal = String::with_capacity(resolved.len());
     for (byte, was_escaped) in decode(resolved) {
-        if !is_literal(byte) || byte == b'/' && was_escaped {
+        let is_escaped_slash = byte == b'/' && was_escaped;
+        if !is_literal(byte) || is_escaped_slash {
             let digit = |half: u8| char::from(b"0123456789ABCDEF"[usize::from(half)]);
             normal.extend(['%', digit(byte >> 4), digit(byte & 15)]);
         } else if byte != b'/' || !normal.ends_with('/') {
@@ -155,16 +164,18 @@ pub fn other_readings(path: &str) -> Vec<String> {
         |path| path.replace('\\', "/"),
         without_parameters,
     ];
-    let mut interpretations = vec![path.to_owned()];
+    // A backend may take or skip each step, so apply each step to all the results so far.
+    let mut readings = vec![path.to_owned()];
     for step in steps {
-        for index in 0..interpretations.len() {
-            let interpretation = normal(&step(&interpretations[index])).into_owned();
-            if !interpretations.contains(&interpretation) {
-                interpretations.push(interpretation);
+        for index in 0..readings.len() {
+            let reading = normal(&step(&readings[index])).into_owned();
+            if !readings.contains(&reading) {
+                readings.push(reading);
             }
         }
     }
-    interpretations.split_off(1)
+    // Leave out the first entry, which is `path` itself.
+    readings.split_off(1)
 }
 
 fn without_parameters(path: &str) -> String {
@@ -176,7 +187,7 @@ fn without_parameters(path: &str) -> String {
 
 /// The length of the part of `resolved` that corresponds to `normal_prefix`. That prefix consists
 /// of whole segments, and has matched the normal form of the path. In `resolved`, the same segments
-/// may be spelled differently.
+/// may be spelled differently. For `//%61/b` and the prefix `/a`, the part is `//%61`.
 pub fn prefix_len(resolved: &str, normal_prefix: &str) -> usize {
     let mut rest = resolved;
     for _ in normal_prefix.matches('/') {

@@ -103,22 +103,15 @@ impl Pattern {
         builder.thompson(limits);
         // The expression is wrapped in a group, to anchor its end. Compile it without the group
         // first, because an invalid expression such as `a)|(b` would be valid inside the group.
-        let built = match builder.build(expression) {
-            Ok(_) => builder.build(&format!("(?:{expression})$")),
-            invalid => invalid,
-        };
-        let with_prefix = |machine: PikeVM| Self {
+        if let Err(error) = builder.build(expression) {
+            return Err(pattern_error(expression, error));
+        }
+        let anchored = builder.build(&format!("(?:{expression})$"));
+        let machine = anchored.map_err(|error| pattern_error(expression, error))?;
+        Ok(Self {
             prefix: literal_prefix(machine.get_nfa()),
             infix: literal_infix(expression, &dialect).unwrap_or_default(),
             machine,
-        };
-        built.map(with_prefix).map_err(|error| {
-            let expression = caravel_api::field::abbreviated(expression).to_string();
-            if error.size_limit().is_some() {
-                PatternError::TooLarge(expression)
-            } else {
-                PatternError::Syntax(expression, Box::new(error))
-            }
         })
     }
 
@@ -132,12 +125,22 @@ impl Pattern {
             return Ok(false);
         }
         if !self.infix.is_empty() {
+            // A substring search is fast, so it costs only one step for every 8 bytes.
             cpu_budget.spend((text.len() + self.infix.len()) / 8)?;
             if str::from_utf8(text).is_ok_and(|text| !text.contains(&self.infix)) {
                 return Ok(false);
             }
         }
         steps::is_match(self.machine.get_nfa(), text, cpu_budget)
+    }
+}
+
+fn pattern_error(expression: &str, error: thompson::BuildError) -> PatternError {
+    let quoted = caravel_api::field::abbreviated(expression).to_string();
+    if error.size_limit().is_some() {
+        PatternError::TooLarge(quoted)
+    } else {
+        PatternError::Syntax(quoted, Box::new(error))
     }
 }
 
@@ -157,7 +160,8 @@ fn literal_infix(expression: &str, dialect: &syntax::Config) -> Option<String> {
 
 fn literal_prefix(nfa: &NFA) -> Vec<u8> {
     let (mut prefix, mut state) = (Vec::new(), nfa.start_anchored());
-    for _ in nfa.states() {
+    // Follow the automaton until it has a choice. The number of states bounds the walk.
+    for _ in 0..nfa.states().len() {
         state = match nfa.state(state) {
             State::Look { next, .. } => *next,
             State::ByteRange { trans } if trans.start == trans.end => {
@@ -182,15 +186,18 @@ mod tests {
             ("/a|/b", "/a/c", "Ok(false)"),
             ("b", "ab", "Ok(false)"),
             ("(a+)+b", &long[..1000], "Ok(false)"),
+            // These two keep many states active throughout the long text.
             ("(a*){50}", &long, "Err(TooCostly)"),
             (
                 &format!("(?:(?:{}).)*[A-Z]", "|".repeat(300)),
                 &long,
                 "Err(TooCostly)",
             ),
+            // These fail early: no state stays active, or a required literal is missing.
             ("(a?){50}", &long, "Ok(false)"),
             ("(a*){50}/v1/.*", &long, "Ok(false)"),
             ("^ab(a?){50}", &long, "Ok(false)"),
+            // Neither of these has a literal prefix `ab`.
             ("ab?c|d", "ac", "Ok(true)"),
             ("(?i)ab", "AB", "Ok(true)"),
             ("(a{100}){100}", "", "too large"),
@@ -227,9 +234,13 @@ mod tests {
             b"a\n",
             b"\xff/b",
         ];
-        for number in 0..parts.len().pow(3) {
-            let digits = [0, 1, 2].map(|position| number / parts.len().pow(position) % parts.len());
-            let expression = digits.map(|digit| parts[digit]).concat();
+        let mut expressions = Vec::new();
+        for first in parts {
+            for second in parts {
+                expressions.extend(parts.map(|third| format!("{first}{second}{third}")));
+            }
+        }
+        for expression in expressions {
             let pattern = Pattern::new(&expression).unwrap();
             let mut cache = pattern.machine.create_cache();
             for text in texts {

@@ -63,6 +63,15 @@ struct Candidate<T> {
     position: usize,
 }
 
+/// The place of a candidate in the table, and in its route.
+struct Placement {
+    host_key: Key,
+    bucket_key: Key,
+    rule: usize,
+    /// The index of the match within the rule.
+    position: usize,
+}
+
 /// A hash with a secret key, so that no tenant can cause a collision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key(u64);
@@ -78,6 +87,18 @@ enum PathKey<'a> {
 fn key(value: impl Hash) -> Key {
     static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     Key(HASHER.hash_one(value))
+}
+
+/// The path keys that can match `path`, in order of precedence. Each comes with the length of the
+/// prefix that it matches.
+fn path_keys(path: &str) -> impl Iterator<Item = (PathKey<'_>, usize)> {
+    // A prefix is the whole path, or ends before a slash. The longest comes first.
+    let bytes = path.bytes().enumerate().take(MAX_PATH + 1).rev();
+    let slashes = bytes.filter_map(|(index, byte)| (byte == b'/').then_some(index));
+    let lengths = std::iter::once(path.len()).chain(slashes);
+    let prefixes = lengths.map(move |length| (PathKey::Prefix(&path[..length]), length));
+    let exact_and_regex = [(PathKey::Exact(path), path.len()), (PathKey::Regex, 0)];
+    exact_and_regex.into_iter().chain(prefixes)
 }
 
 impl<T> Compiled<T> {
@@ -97,35 +118,45 @@ impl<T> Compiled<T> {
         })
     }
 
-    /// The route's candidates, each as its host key, bucket key, rule index and match index.
-    fn entries(&self) -> Vec<(Key, Key, usize, usize)> {
-        let any = [String::new()];
-        let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
-        let mut entries = Vec::new();
+    /// Returns one placement for each listener, hostname and match of the route.
+    fn placements(&self) -> Vec<Placement> {
+        // The empty hostname stands for any host.
+        let any_host = [String::new()];
+        let hostnames = if self.route.hostnames.is_empty() {
+            &any_host[..]
+        } else {
+            &self.route.hostnames[..]
+        };
+        let mut placements = Vec::new();
         for parent in &self.route.parents {
             // The Gateway API forbids an IP address as a hostname. This table accepts an address,
             // but only in routes of the Gateway's own namespace.
             let is_own = parent.gateway.namespace == self.route.name.namespace;
-            let names = hostnames.unwrap_or(&any).iter();
+            let names = hostnames.iter();
             for name in names.filter(|name| is_own || !hostname::is_address(name)) {
-                let host = key((
+                let host_key = key((
                     &*parent.uid,
                     &*parent.listener,
                     name.trim_start_matches('*'),
                 ));
                 for (number, rule) in self.route.rules.iter().enumerate() {
                     for (position, route_match) in rule.matches.iter().enumerate() {
-                        let bucket = match &route_match.path {
-                            Path::Exact(path) => key((host, PathKey::Exact(&normal(path)))),
-                            Path::Prefix(path) => key((host, PathKey::Prefix(&normal(path)))),
-                            Path::Regex(_) => key((host, PathKey::Regex)),
+                        let bucket_key = match &route_match.path {
+                            Path::Exact(path) => key((host_key, PathKey::Exact(&normal(path)))),
+                            Path::Prefix(path) => key((host_key, PathKey::Prefix(&normal(path)))),
+                            Path::Regex(_) => key((host_key, PathKey::Regex)),
                         };
-                        entries.push((host, bucket, number, position));
+                        placements.push(Placement {
+                            host_key,
+                            bucket_key,
+                            rule: number,
+                            position,
+                        });
                     }
                 }
             }
         }
-        entries
+        placements
     }
 }
 
@@ -155,33 +186,36 @@ impl<T> Candidate<T> {
 
 impl<T> Table<T> {
     pub fn insert(&mut self, compiled: &Arc<Compiled<T>>) {
-        for (host, bucket, rule, position) in compiled.entries() {
-            *self.hosts.entry(host).or_default() += 1;
+        for placement in compiled.placements() {
+            *self.hosts.entry(placement.host_key).or_default() += 1;
             let new = Candidate {
                 compiled: compiled.clone(),
-                rule,
-                position,
+                rule: placement.rule,
+                position: placement.position,
             };
-            let bucket = Arc::make_mut(self.buckets.entry(bucket).or_default());
+            let bucket = Arc::make_mut(self.buckets.entry(placement.bucket_key).or_default());
             let index = bucket.partition_point(|other| other.rank() < new.rank());
             bucket.insert(index, new);
         }
     }
 
+    /// Removes a route. `compiled` must be the same `Arc` that was inserted.
     pub fn remove(&mut self, compiled: &Arc<Compiled<T>>) {
+        // Several candidates can share a bucket, which needs to be cleaned only once.
         let mut cleaned = std::collections::HashSet::new();
-        for (host, key, ..) in compiled.entries() {
-            match self.hosts.get_mut(&host) {
+        for placement in compiled.placements() {
+            match self.hosts.get_mut(&placement.host_key) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => _ = self.hosts.remove(&host),
+                _ => {
+                    self.hosts.remove(&placement.host_key);
+                }
             }
-            if cleaned.insert(key)
-                && let Some(bucket) = self.buckets.get_mut(&key)
-            {
+            let is_first_visit = cleaned.insert(placement.bucket_key);
+            if is_first_visit && let Some(bucket) = self.buckets.get_mut(&placement.bucket_key) {
                 Arc::make_mut(bucket)
                     .retain(|candidate| !Arc::ptr_eq(&candidate.compiled, compiled));
                 if bucket.is_empty() {
-                    self.buckets.remove(&key);
+                    self.buckets.remove(&placement.bucket_key);
                 }
             }
         }
@@ -189,6 +223,18 @@ impl<T> Table<T> {
 
     /// The rule for a request to a listener of the Gateway with `uid`. `host` is in lower case and
     /// has no port.
+    ///
+    /// The three loops go over hostnames, then over each hostname's buckets, then over a bucket's
+    /// candidates. For a request to `a.test/x/y`, the order is:
+    ///
+    /// ```text
+    /// hostnames   a.test, *.test, no hostname
+    /// buckets     exact /x/y, regular expressions, prefix /x/y, prefix /x, prefix /
+    /// ```
+    ///
+    /// The first candidate that matches wins, with one exception. A closed route that matches, or a
+    /// match that is too costly, *blocks* its namespace, and the search goes on. Another namespace
+    /// can then still serve the request, but the blocked one cannot.
     ///
     /// # Errors
     /// Matching the request would take too long, either for a guard or for a rule of the namespace
@@ -203,22 +249,13 @@ impl<T> Table<T> {
         // The request's `cpu_budget` pays for looking up buckets. Evaluating a match is charged to
         // the namespace of its route instead.
         let mut namespace_budgets = CpuBudgets::default();
-        // For each namespace, the first closed route that matched or the first match that was too
-        // costly. If a less specific rule of that namespace matches later, this entry is returned
-        // instead of that rule.
-        let mut blocked = BTreeMap::new();
-        let hosts = hostname::candidates(host).map(|name| key((uid, listener, name)));
-        for host in hosts.filter(|host| self.hosts.contains_key(host)) {
-            // Try the exact path, then regular expressions, then each prefix from the longest to
-            // the shortest.
-            let slashes = path.bytes().enumerate().take(MAX_PATH + 1).rev();
-            let ends = slashes.filter_map(|(index, byte)| (byte == b'/').then_some(index));
-            let lengths = std::iter::once(path.len()).chain(ends);
-            let prefixes = lengths.map(|length| (PathKey::Prefix(&path[..length]), length));
-            let exact_and_regex = [(PathKey::Exact(path), path.len()), (PathKey::Regex, 0)];
-            for (path_key, prefix) in exact_and_regex.into_iter().chain(prefixes) {
+        // The first cause that has blocked each namespace: a closed route's rule, or `TooCostly`.
+        let mut blocked: BTreeMap<&str, Result<Found<'_, T>, TooCostly>> = BTreeMap::new();
+        let host_keys = hostname::candidates(host).map(|name| key((uid, listener, name)));
+        for host_key in host_keys.filter(|host_key| self.hosts.contains_key(host_key)) {
+            for (path_key, prefix) in path_keys(path) {
                 cpu_budget.spend(prefix)?;
-                let bucket = self.buckets.get(&key((host, path_key)));
+                let bucket = self.buckets.get(&key((host_key, path_key)));
                 for candidate in bucket.into_iter().flat_map(|bucket| bucket.iter()) {
                     let compiled = &*candidate.compiled;
                     let matcher = &compiled.matchers[candidate.rule][candidate.position];
@@ -242,13 +279,24 @@ impl<T> Table<T> {
                     };
                     match matches {
                         Ok(false) => {}
+                        // This rule wins. If its namespace is blocked, return the cause instead.
                         Ok(true) if !is_closed => {
-                            return blocked.remove(namespace).unwrap_or(Ok(found)).map(Some);
+                            return match blocked.remove(namespace) {
+                                None => Ok(Some(found)),
+                                Some(Ok(closed_rule)) => Ok(Some(closed_rule)),
+                                Some(Err(TooCostly)) => Err(TooCostly),
+                            };
                         }
                         // A guard may hide a path that another namespace serves, so a request must
                         // not bypass the guard by being too costly to match.
                         Err(TooCostly) if !is_closed && rule.is_guard() => return Err(TooCostly),
-                        _ => _ = blocked.entry(namespace).or_insert(matches.map(|_| found)),
+                        // A closed route has matched.
+                        Ok(true) => {
+                            blocked.entry(namespace).or_insert(Ok(found));
+                        }
+                        Err(TooCostly) => {
+                            blocked.entry(namespace).or_insert(Err(TooCostly));
+                        }
                     }
                 }
             }

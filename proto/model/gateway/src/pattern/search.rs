@@ -105,7 +105,8 @@ fn literal_prefix(nfa: &NFA) -> Vec<u8> {
     if !nfa.is_always_start_anchored() {
         return prefix;
     }
-    for _ in nfa.states() {
+    // The number of states bounds the walk.
+    for _ in 0..nfa.states().len() {
         let ranges = match nfa.state(state) {
             State::Look { next, .. } | State::Capture { next, .. } => {
                 state = *next;

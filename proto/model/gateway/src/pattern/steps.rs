@@ -9,6 +9,11 @@ use regex_automata::nfa::thompson::{NFA, State};
 use super::{CpuBudget, TooCostly};
 
 /// Whether the automaton matches from the start of `text`.
+///
+/// All possible states are followed at once, without backtracking. `current` holds the states to
+/// visit at `position`. A state that consumes the byte there adds its successor to `following`, and
+/// a state that consumes nothing adds its successors to `current`. When `current` is empty, the
+/// search moves on by one byte.
 pub(super) fn is_match(
     nfa: &NFA,
     text: &[u8],
@@ -22,6 +27,7 @@ pub(super) fn is_match(
     let mut position = 0;
     while !current.is_empty() {
         while let Some(state) = current.pop() {
+            // Visit each state at most once for each position.
             if std::mem::replace(&mut reached[state.as_usize()], position) == position {
                 continue;
             }
@@ -32,6 +38,7 @@ pub(super) fn is_match(
                 }
                 State::Sparse(sparse) => following.extend(sparse.matches(text, position)),
                 State::Dense(dense) => following.extend(dense.matches(text, position)),
+                // This is an assertion, such as `$` or `\b`.
                 State::Look { look, next } => {
                     let holds = nfa.look_matcher().matches(*look, text, position);
                     current.extend(holds.then_some(*next));

@@ -10,7 +10,7 @@ pub fn is_literal(expression: &str) -> bool {
     !expression.contains(SPECIAL)
 }
 
-/// The literal prefix of every match.
+/// The literal prefix of every match: `/api/v` for `/api/v[0-9]`, and `/item` for `/items?`.
 pub fn literal_start(expression: &str) -> &str {
     // With an alternation outside all parentheses, matches need not share a prefix.
     let mut depth = 0;
@@ -33,20 +33,22 @@ pub fn literal_start(expression: &str) -> &str {
 
 /// Rewrites an expression for percent-encoded paths so that it matches paths in another encoding,
 /// such as decoded paths. Outside character classes, each percent escape and each non-ASCII
-/// character is replaced by the bytes that `spell` returns for it.
+/// character is replaced by the bytes that `spell` returns for it. For example, if `spell` decodes,
+/// `/a%20+` becomes `/a(?:\x20)+`. The group makes a quantifier apply to all of those bytes.
 pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
     let mut result = String::new();
     let mut rest = expression;
     let mut is_in_class = false;
     while let Some(first) = rest.chars().next() {
         let is_escape = leading_escape(rest.as_bytes()).is_some();
+        // The next piece is a backslash with its character, a percent escape, or one character.
         let length = match first {
             '\\' => rest.chars().take(2).map(char::len_utf8).sum(),
             _ if is_escape => 3,
             _ => first.len_utf8(),
         };
         let (piece, after) = rest.split_at(length);
-        is_in_class = first == '[' || is_in_class && first != ']';
+        is_in_class = first == '[' || (is_in_class && first != ']');
         if !is_in_class && (is_escape || !first.is_ascii()) {
             result.push_str("(?:");
             for byte in spell(piece) {

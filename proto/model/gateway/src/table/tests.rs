@@ -22,16 +22,17 @@ fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&
 /// its query, followed by any values of the header `version`.
 fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>, TooCostly> {
     let words = Vec::from_iter(line.split(' '));
-    let (path, query) = words[2].split_once('?').unwrap_or((words[2], ""));
+    let (method, host, target) = (words[0], words[1], words[2]);
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let header = |value: &&str| ("version".parse().unwrap(), value.parse().unwrap());
     let request = Request {
-        method: words[0],
+        method,
         path: &normal(path),
         query,
         headers: &words[3..].iter().map(header).collect(),
     };
     // The request arrives at the listener `l` of the Gateway `g`.
-    let found = table.route(("g", "l"), words[1], request)?;
+    let found = table.route(("g", "l"), host, request)?;
     Ok(found.map(|found| found.compiled.targets))
 }
 
@@ -132,6 +133,7 @@ fn the_regex_step_budget_for_route_matching_is_per_namespace() {
     for (namespace, backends, expected) in [
         ("b", service.clone(), Ok(Some("own"))),
         ("a", service, Err(TooCostly)),
+        // A guard that cannot be evaluated must not let the request pass.
         ("b", json!([]), Err(TooCostly)),
     ] {
         let mut table = Table::default();
