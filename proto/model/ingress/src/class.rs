@@ -22,7 +22,7 @@ pub const TRAEFIK: &str = "traefik";
 pub const SERVE_TRAEFIK: &str = "ingress.caravel.io/serve-traefik-class";
 
 /// An annotation of an Ingress whose class is an alias, with the name of that class. Only the API
-/// server sets it (ADR 63).
+/// server sets it. With it, [`is_ours`] needs no lookup of the IngressClass (ADR 63).
 const ALIAS: &str = "caravel.io/ingress-class-alias";
 
 /// The Ingress's class, from its field or else from the older annotation.
@@ -46,8 +46,17 @@ pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) 
         let annotations = ingress.metadata.annotations.get_or_insert_default();
         annotations.insert(ALIAS.to_owned(), alias);
     } else {
-        let annotations = &mut ingress.metadata.annotations;
-        annotations.take_if(|all| all.remove(ALIAS).is_some() && all.is_empty());
+        remove_alias(ingress);
+    }
+}
+
+fn remove_alias(ingress: &mut Ingress) {
+    let Some(annotations) = &mut ingress.metadata.annotations else {
+        return;
+    };
+    let had_alias = annotations.remove(ALIAS).is_some();
+    if had_alias && annotations.is_empty() {
+        ingress.metadata.annotations = None;
     }
 }
 
@@ -59,7 +68,11 @@ pub fn is_served<E>(
     if let Some(class) = find(name)? {
         return Ok(has_our_controller(&class));
     }
-    Ok(name == TRAEFIK && find(CLASS)?.is_some_and(|class| stands_in_for(&class, name)))
+    if name != TRAEFIK {
+        return Ok(false);
+    }
+    let built_in = find(CLASS)?;
+    Ok(built_in.is_some_and(|class| stands_in_for(&class, name)))
 }
 
 /// Whether `class` also serves the Ingresses that name `missing_class`, for which no IngressClass

@@ -115,11 +115,12 @@ impl Default for Options {
 pub(crate) struct SharedWith(String);
 
 impl SharedWith {
-    fn parse(value: &str) -> Result<Self, &'static str> {
+    fn set(&mut self, value: &str) -> Result<(), &'static str> {
         let listed = Vec::from_iter(value.split(',').map(str::trim).take(MAX_SHARED_WITH + 1));
         let are_names = listed.iter().all(|name| names::dns_label(name).is_empty());
-        if listed == ["*"] || are_names && listed.len() <= MAX_SHARED_WITH {
-            Ok(Self(listed.join(",")))
+        if listed == ["*"] || (are_names && listed.len() <= MAX_SHARED_WITH) {
+            self.0 = listed.join(",");
+            Ok(())
         } else {
             Err("must be * or up to 64 namespaces, separated by commas")
         }
@@ -151,8 +152,9 @@ impl Options {
     /// Like [`Self::admits`], but also true if authentication could still admit the client. With
     /// `satisfy: any`, a client whose address is not allowed is admitted if it authenticates.
     pub fn may_admit(&self, client: IpAddr) -> bool {
-        let is_enough = |features: &Features| features.satisfy_any && features.authenticates();
-        self.admits(client) || !self.is_closed && self.features.as_deref().is_some_and(is_enough)
+        let login_suffices = |features: &Features| features.satisfy_any && features.authenticates();
+        self.admits(client)
+            || !self.is_closed && self.features.as_deref().is_some_and(login_suffices)
     }
 
     pub fn authenticates(&self) -> bool {
@@ -265,7 +267,7 @@ impl Options {
             annotations.map_or_else(Vec::new, |all| foreign::apply(&mut options, namespace, all));
         for (key, value) in annotations.into_iter().flatten() {
             let result = match key.strip_prefix(PREFIX) {
-                Some("shared-with") => SharedWith::parse(value).map(|parsed| shared_with = parsed),
+                Some("shared-with") => shared_with.set(value),
                 Some(name) => options.set(name, value),
                 None => Ok(()),
             };
@@ -313,14 +315,14 @@ impl Options {
 fn hsts(policy: &str) -> Option<HeaderValue> {
     let lower = policy.to_ascii_lowercase();
     let mut parts = lower.split(';').map(str::trim);
-    parts
-        .next()?
-        .strip_prefix("max-age=")?
-        .parse::<u32>()
-        .ok()?;
-    let is_valid = policy.len() <= 128
+    let max_age = parts.next()?.strip_prefix("max-age=")?;
+    let is_valid = max_age.parse::<u32>().is_ok()
+        && policy.len() <= 128
         && parts.all(|part| matches!(part, "includesubdomains" | "preload" | ""));
-    policy.parse().ok().filter(|_| is_valid)
+    if !is_valid {
+        return None;
+    }
+    policy.parse().ok()
 }
 
 #[cfg(test)]

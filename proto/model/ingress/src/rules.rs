@@ -1,13 +1,12 @@
 //! Compiles one Ingress of the built-in class into items for the routing table, independently of
 //! any other Ingress.
 //!
-//! - An *item* is one thing that the Ingress contributes on one host, such as a path, a default
-//!   backend, a certificate, or the claim to the host itself.
-//! - A *claim* is something that only one namespace can own: a host, or a path in a rule without a
-//!   host. A claim's *rank* says when the claim was made, and the lowest rank wins.
-//! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
-//! - An *alias* is a further host from `server-alias` or `from-to-www-redirect`.
-//! - The *served* rules are those that fit into the namespace's memory budget.
+//! An *item* is one thing that the Ingress contributes on one host, such as a path or a
+//! certificate. Rules that exceed the namespace's memory budget are not served.
+//!
+//! [`Rules::of`] is the entry point. For example, an Ingress with the prefix `/cart/` and a TLS
+//! Secret for `a.test` compiles to three items on that host: `Host`, `Prefix("/cart", 0)` and
+//! `Certificate(0)`.
 
 mod hosts;
 pub(crate) mod left_out;
@@ -88,7 +87,8 @@ pub struct Rules {
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
     pub(crate) problems: Vec<Problem>,
-    /// All the paths of the Ingress if it has a guard. Otherwise the list is empty.
+    /// All the paths of the Ingress if it has a *guard*: an annotation that restricts access, such
+    /// as authentication or an allowlist. Otherwise the list is empty.
     pub(crate) guarded: Vec<Guarded>,
     /// The hosts on which this Ingress makes ingress-nginx treat every path as a regular
     /// expression.
@@ -109,8 +109,8 @@ pub(crate) struct Guarded {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// The rank of the item's claim. A path or certificate of a named host is not a claim of its
-    /// own, and ranks by the Ingress's creation time.
+    /// Decides between competing namespaces: the lowest rank wins. For a host, or a rule without a
+    /// host, it says when the Ingress claimed it. Other items rank by the Ingress's creation time.
     pub rank: Rank,
     pub kind: Kind,
 }
@@ -130,6 +130,7 @@ pub(crate) enum Kind {
     /// from the equal rule of the main Ingress.
     Canary(Box<Kind>),
     Certificate(usize),
+    /// A further host from `server-alias` or `from-to-www-redirect`.
     Alias(Box<Alias>),
     /// Catches the requests that no other rule of its host matches.
     Unmatched {
@@ -196,15 +197,18 @@ impl Kind {
     }
 }
 
+/// The state while one Ingress is compiled. The result accumulates in `rules`.
 struct Compiler<'a> {
     rules: Rules,
     /// The rank of each claim of the Ingress.
     ranks: BTreeMap<Claim<'a>, Rank>,
+    /// The indexes of the backends and Secrets that `rules` already has, to avoid duplicates.
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
     /// The hosts seen so far. The flag is true if a rule names the host, and false if it appears
     /// only in `tls` or as an alias.
     hosts: BTreeMap<&'a str, (Arc<str>, bool)>,
+    /// The guarded paths that cannot be served. They become `LeftOut` items.
     left_out: left_out::Entries<'a>,
 }
 
@@ -247,7 +251,7 @@ impl Rules {
         if let Some(message) = served::problem(ingress) {
             compiler.report("BudgetExceeded", message);
         }
-        let Some((spec, rules)) = served_part else {
+        let Some((spec, spec_rules)) = served_part else {
             // No rule is served. Requests for the guarded ones must still get 403, so add `LeftOut`
             // items.
             compiler.add_left_out_items(ingress, &options, None);
@@ -256,24 +260,31 @@ impl Rules {
         for problem in option_problems {
             compiler.report(problem.reason, problem.message);
         }
-        let default = spec.default_backend.as_ref();
-        let default = default.and_then(|backend| compiler.backend(backend));
-        match rules {
-            [] => _ = compiler.host(ANY, true),
-            rules => rules.iter().for_each(|rule| compiler.rule(rule)),
+        // First compile the spec's backends, hosts and paths.
+        let default_backend = spec.default_backend.as_ref();
+        let default_index = default_backend.and_then(|backend| compiler.add_backend(backend));
+        if spec_rules.is_empty() {
+            // Without rules, the default backend applies to any host.
+            let has_rule = true;
+            compiler.host(ANY, has_rule);
         }
+        for rule in spec_rules {
+            compiler.compile_rule(rule);
+        }
+        // Then add the backend and the items that annotations ask for.
         if let Some(service) = options
             .features
             .as_ref()
             .and_then(|features| features.default_backend.as_deref())
         {
-            compiler.service(service, Port::First);
+            compiler.add_service_port(service, Port::First);
         }
         compiler.add_app_root_paths();
-        compiler.add_unmatched(rules);
+        compiler.add_unmatched(spec_rules);
         compiler.add_aliases(&aliases, &claims::alias_ranks(ingress));
-        compiler.add_left_out_items(ingress, &options, Some(rules.len()));
-        compiler.finish(default, &certificates(spec), &aliases);
+        compiler.add_left_out_items(ingress, &options, Some(spec_rules.len()));
+        // All hosts of rules and aliases are now known.
+        compiler.finish(default_index, &certificates(spec), &aliases);
         Some(compiler.rules)
     }
 
@@ -289,19 +300,22 @@ impl Rules {
 }
 
 impl<'a> Compiler<'a> {
-    fn rule(&mut self, rule: &'a IngressRule) {
+    /// Compiles one entry of `spec.rules`: its host, and then each path.
+    fn compile_rule(&mut self, rule: &'a IngressRule) {
         let name = rule.host.as_deref().unwrap_or(ANY);
         let host = self.host(name, true);
         for path in rule.http.iter().flat_map(|http| &http.paths) {
             if path.path.as_ref().is_some_and(|text| text.len() > MAX_PATH) {
                 let message = format!("a path of more than {MAX_PATH} bytes is not served");
                 self.report("InvalidPath", message);
-            } else if let Some(backend) = self.backend(&path.backend) {
+            } else if let Some(backend) = self.add_backend(&path.backend) {
                 let first = self.rules.items.len();
-                self.path(&host, path, backend);
+                self.compile_path(&host, path, backend);
                 self.note_guarded(path, first);
                 continue;
             }
+            // The path is too long, or has no usable backend. If it is guarded, its requests must
+            // not fall through to a less specific rule.
             if self.rules.options.is_guarded() {
                 self.left_out.add_path(name, path);
             }
@@ -325,7 +339,9 @@ impl<'a> Compiler<'a> {
             }));
     }
 
-    fn path(&mut self, host: &Arc<str>, path: &'a HTTPIngressPath, backend: usize) {
+    /// Adds the items of one path. It becomes a pattern (a regular expression) if the Ingress
+    /// rewrites it or sets `use-regex`, and a literal item otherwise. A guarded path can be both.
+    fn compile_path(&mut self, host: &Arc<str>, path: &'a HTTPIngressPath, backend: usize) {
         let (claim, text) = (Claim::of_path(path), path.path.as_deref().unwrap_or("/"));
         let literal = match claim {
             Claim::ExactPath(text) => Kind::Exact(normal(text).into(), backend),
@@ -333,13 +349,12 @@ impl<'a> Compiler<'a> {
             _ => return,
         };
         let options = self.rules.options.clone();
+        // A canary's path is never matched against requests. It only identifies the main rule.
         if options.canary().is_some() {
             return self.add(host, claim, literal);
         }
-        let (features, is_exact) = (
-            options.features.as_deref(),
-            matches!(literal, Kind::Exact(..)),
-        );
+        let features = options.features.as_deref();
+        let is_exact = matches!(literal, Kind::Exact(..));
         let rewrites = features
             .and_then(|enabled| enabled.rewrite.as_ref())
             .is_some_and(|rewrite| *rewrite.text != *text);
@@ -347,27 +362,41 @@ impl<'a> Compiler<'a> {
         if (rewrites || uses_regex) && self.rules.regex_hosts.last() != Some(host) {
             self.rules.regex_hosts.push(host.clone());
         }
-        let is_pattern = rewrites || uses_regex && text != "/";
-        if !is_pattern {
-            self.add(host, claim, literal);
-            if !looks_like_regex(text) || is_exact && !options.is_guarded() {
-                return;
-            }
-            // The path looks like a regular expression. ingress-nginx treats the path as such if
-            // any Ingress of the host enables regular expressions. So a guarded path is also added
-            // as a pattern, to protect every request that ingress-nginx would protect.
-            if !options.is_guarded() {
-                let message = format!(
-                    "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
-                    abbreviated(text)
-                );
-                return self.report("LiteralPath", message);
-            }
+        let is_pattern = rewrites || (uses_regex && text != "/");
+        if is_pattern {
+            return self.add_pattern(host, claim, text, is_exact, backend);
         }
+        self.add(host, claim, literal);
+        if !looks_like_regex(text) {
+            return;
+        }
+        // ingress-nginx treats such a path as a regular expression if any Ingress of the host
+        // enables them. A guard must protect every request that ingress-nginx would protect.
+        if options.is_guarded() {
+            self.add_pattern(host, claim, text, is_exact, backend);
+        } else if !is_exact {
+            let message = format!(
+                "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
+                abbreviated(text)
+            );
+            self.report("LiteralPath", message);
+        }
+    }
+
+    /// Adds the path `text` as a regular expression, or reports why it is not a valid one.
+    fn add_pattern(
+        &mut self,
+        host: &Arc<str>,
+        claim: Claim<'a>,
+        text: &str,
+        is_exact: bool,
+        backend: usize,
+    ) {
+        let is_guarded = self.rules.options.is_guarded();
         let pattern = match PathPattern::new(text, is_exact) {
             Ok(pattern) => pattern,
             Err(why) => {
-                let effect = if options.is_guarded() {
+                let effect = if is_guarded {
                     "requests that it may protect get 403"
                 } else {
                     "it is not served"
@@ -376,7 +405,7 @@ impl<'a> Compiler<'a> {
                     "InvalidPath",
                     format!("path {:?} {why}: {effect}", abbreviated(text)),
                 );
-                if !options.is_guarded() {
+                if !is_guarded {
                     return;
                 }
                 // A closed pattern refuses the requests that the invalid path might match.
@@ -393,11 +422,14 @@ impl<'a> Compiler<'a> {
         if features.is_none_or(|enabled| enabled.app_root.is_none() || enabled.canary.is_some()) {
             return;
         }
+        // Maps each host to the backend of its first path, or to `None` if it has a rule for `/`.
         let mut roots = BTreeMap::new();
         for item in self.rules.items.iter().filter(|item| *item.host != *ANY) {
             if let Some(backend) = item.kind.backend() {
                 let root = roots.entry(item.host.clone()).or_insert(Some(backend));
-                root.take_if(|_| item.kind.text() == "/");
+                if item.kind.text() == "/" {
+                    *root = None;
+                }
             }
         }
         for (host, backend) in roots {
@@ -418,6 +450,7 @@ impl<'a> Compiler<'a> {
         certificates: &BTreeMap<&'a str, &'a str>,
         aliases: &BTreeMap<String, Alias>,
     ) {
+        // Rules without a host also serve the hosts that only `tls` names.
         if self.hosts.contains_key(ANY) {
             for host in certificates.keys() {
                 self.host(host, false);
@@ -427,14 +460,17 @@ impl<'a> Compiler<'a> {
             if let Some(backend) = default.filter(|_| has_rule) {
                 self.add(&host, Claim::DefaultBackend, Kind::Default(backend));
             }
+            // Take the first certificate among those for the host, for its wildcard, for the host
+            // that it is an alias of, and for any host.
             let wildcard = wildcard_of(name).unwrap_or_default();
             let alias = aliases.get(name).filter(|alias| !alias.redirects);
             let mut names =
                 [name, &wildcard, alias.map_or(ANY, |alias| &alias.of), ANY].into_iter();
             if let Some(secret) = names.find_map(|name| certificates.get(name)) {
-                let secret = self.secret(secret);
+                let secret = self.add_secret(secret);
                 let kind = Kind::Certificate(secret);
                 if aliases.contains_key(name) {
+                    // The last rank lets any certificate of the host itself take precedence.
                     self.rules.items.push(Item {
                         host,
                         rank: Rank::LAST,
@@ -463,21 +499,24 @@ impl<'a> Compiler<'a> {
         host
     }
 
-    /// Adds an item. If `host` is [`ANY`], the item is itself a claim, `hostless`, and gets that
-    /// claim's rank.
-    fn add(&mut self, host: &Arc<str>, hostless: Claim<'a>, kind: Kind) {
+    /// Adds an item. On a named host, it ranks by the Ingress's creation time. If `host` is
+    /// [`ANY`], it gets the rank of `claim`.
+    fn add(&mut self, host: &Arc<str>, claim: Claim<'a>, kind: Kind) {
         let is_canary = self.rules.options.canary().is_some() && kind.backend().is_some();
         let kind = if is_canary {
             Kind::Canary(kind.into())
         } else {
             kind
         };
-        let claimed = self.ranks.get(&hostless).filter(|_| **host == *ANY);
-        let (host, rank) = (host.clone(), *claimed.unwrap_or(&self.rules.created));
+        let rank = match self.ranks.get(&claim) {
+            Some(&claimed) if **host == *ANY => claimed,
+            _ => self.rules.created,
+        };
+        let host = host.clone();
         self.rules.items.push(Item { host, rank, kind });
     }
 
-    fn backend(&mut self, given: &'a IngressBackend) -> Option<usize> {
+    fn add_backend(&mut self, given: &'a IngressBackend) -> Option<usize> {
         let Some(service) = &given.service else {
             self.report("UnsupportedBackend", "only Services can be backends".into());
             return None;
@@ -485,10 +524,11 @@ impl<'a> Compiler<'a> {
         let port = service.port.as_ref()?;
         let number = port.number.filter(|number| *number != 0).map(Port::Number);
         let port = number.or_else(|| port.name.clone().map(Port::Name))?;
-        Some(self.service(&service.name, port))
+        Some(self.add_service_port(&service.name, port))
     }
 
-    fn service(&mut self, name: &'a str, port: Port) -> usize {
+    /// Returns the index of the backend for a Service port, and adds the backend if it is new.
+    fn add_service_port(&mut self, name: &'a str, port: Port) -> usize {
         let known = self.backends.entry((name, port.clone()));
         *known.or_insert_with(|| {
             let index = self.rules.backends.len();
@@ -503,7 +543,7 @@ impl<'a> Compiler<'a> {
         })
     }
 
-    fn secret(&mut self, name: &'a str) -> usize {
+    fn add_secret(&mut self, name: &'a str) -> usize {
         *self.secrets.entry(name).or_insert_with(|| {
             let name = ObjectName::new(&self.rules.name.namespace, name);
             self.rules.secrets.push(name);
@@ -541,11 +581,8 @@ pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
 /// authentication.
 pub fn auth_users(ingress: &Ingress) -> Option<(Layout, ObjectName)> {
     let meta = &ingress.metadata;
-    Layout::of_feed_name(
-        Options::parse(meta.namespace(), meta.annotations.as_ref())
-            .0
-            .users()?,
-    )
+    let (options, _, _) = Options::parse(meta.namespace(), meta.annotations.as_ref());
+    Layout::of_feed_name(options.users()?)
 }
 
 /// The wildcard that matches `host`. A wildcard stands for exactly one label.

@@ -1,10 +1,9 @@
 //! Decides whether a Gateway or the Ingresses serve a host on ports 80 and 443, which they share
 //! (ADR 81).
 //!
-//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for. The claim with the
-//! earliest *rank* gets the whole host. The rank is usually the datastore revision at which the
-//! claim was made. A *hostless* claim comes from a rule or route that names no host, and so matches
-//! any host.
+//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for. The earliest claim gets
+//! the whole host. Claims are ordered by [`Rank`], which is usually the datastore revision at which
+//! the claim was made.
 //!
 //! Each Gateway and route has a ConfigMap, from which the proxies read it. Its claims are stored
 //! there as a [`Record`].
@@ -26,12 +25,12 @@ pub const KEY: &str = "shared";
 /// A Node lists this in its `declaredFeatures` if its proxy reads the records.
 pub const NODE_FEATURE: &str = "SharedIngressPorts";
 /// The revision that is given to claims that release 0.4.0 already served, so that they precede all
-/// others. Even a hostless claim with this revision wins against the Ingresses of other namespaces,
-/// so that an upgrade takes no host away from a Gateway.
+/// others. Such a claim wins against the Ingresses of other namespaces even if it names no host, so
+/// that an upgrade takes no host away from a Gateway.
 pub const FIRST: u64 = 0;
 /// An offset that is added to the revision of a wildcard claim that must not reserve its whole
 /// domain, such as `*.com`. The claim then loses to every Ingress that names a matching host, and
-/// to hostless Ingress rules that are older than its real revision.
+/// to Ingress rules without a host that are older than its real revision.
 pub const YIELDING: u64 = 1 << 63;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,35 +124,70 @@ impl SharedPorts {
         claims.into_iter().flatten()
     }
 
-    /// Decides who serves `host`. A claim to the host itself or to a matching wildcard takes
-    /// precedence over hostless claims.
+    /// Decides who serves `host`. A *named* claim is one to the host itself or to a matching
+    /// wildcard. A *hostless* claim comes from a rule or route that names no host.
     pub fn owner(&self, ingresses: &Table, host: &str) -> Owner<'_> {
-        let earliest = |key: &str| self.claims.get(key)?.get_min();
+        let gateway_claim = self.earliest_named_claim(host);
+        let Some(ingress_claim) = ingresses.host_claim(host) else {
+            return self.owner_without_named_ingress_claim(ingresses, gateway_claim);
+        };
+        let owner = owner_of_earlier_claim(gateway_claim, Some(ingress_claim));
+        if matches!(owner, Owner::Gateway(_)) {
+            return owner;
+        }
+        // A Gateway can still win in two cases.
+        if let Some(claim) = self.route_under_ingress_wildcard(ingresses, host) {
+            return Owner::Gateway(claim);
+        }
+        let (_, ingress_namespace) = ingress_claim;
+        match self.earliest_hostless_claim() {
+            Some(claim)
+                if claim.revision == FIRST && claim.source.namespace != ingress_namespace =>
+            {
+                Owner::Gateway(claim)
+            }
+            _ => Owner::Ingress,
+        }
+    }
+
+    /// Decides who serves a host that no Ingress names. `gateway_claim` is the earliest named claim
+    /// of a Gateway or route.
+    fn owner_without_named_ingress_claim<'a>(
+        &'a self,
+        ingresses: &Table,
+        gateway_claim: Option<&'a HostClaim>,
+    ) -> Owner<'a> {
+        let hostless_ingress = ingresses.hostless_claim();
+        let Some(claim) = gateway_claim else {
+            return owner_of_earlier_claim(self.earliest_hostless_claim(), hostless_ingress);
+        };
+        match hostless_ingress {
+            Some((rank, _)) if claim.yields_to_hostless(rank) => Owner::Ingress,
+            _ => Owner::Gateway(claim),
+        }
+    }
+
+    /// Returns a route's claim to `a.test` if the Ingresses have only `*.test`, and that wildcard
+    /// belongs to the route's namespace or is shared with it.
+    fn route_under_ingress_wildcard(&self, ingresses: &Table, host: &str) -> Option<&HostClaim> {
+        let is_route = |claim: &&HostClaim| !claim.source.name.starts_with("Gateway/");
+        let route = self.claims(host).find(is_route)?;
+        ingresses
+            .wildcard_admits(host, &route.source.namespace)
+            .then_some(route)
+    }
+
+    fn earliest_named_claim(&self, host: &str) -> Option<&HostClaim> {
         let is_name = |name: &&str| !name.is_empty() && !hostname::is_address(name);
         // `candidates` yields the host, its wildcards, and the empty name of hostless claims.
         let names = hostname::candidates(host).filter(is_name);
-        let named = names.filter_map(earliest).min();
-        // `ingress` is the rank and the namespace of the Ingress that claims the host.
-        let Some(ingress) = ingresses.host_claim(host) else {
-            return match (named, ingresses.hostless_claim()) {
-                (Some(claim), Some((rank, _))) if claim.yields_to_hostless(rank) => Owner::Ingress,
-                (Some(claim), _) => Owner::Gateway(claim),
-                (None, hostless) => earlier(earliest(""), hostless),
-            };
-        };
-        if let owner @ Owner::Gateway(_) = earlier(named, Some(ingress)) {
-            return owner;
-        }
-        // The Ingress wins, with two exceptions. If the Ingress claims the host only through a
-        // wildcard, a route for this exact host wins, provided that the wildcard belongs to the
-        // route's namespace or is shared with it. And a hostless claim from release 0.4.0 wins if
-        // the Ingress is in another namespace.
-        let is_route = |claim: &&HostClaim| !claim.source.name.starts_with("Gateway/");
-        let route = self.claims(host).find(is_route);
-        let route = route.filter(|claim| ingresses.wildcard_admits(host, &claim.source.namespace));
-        let upgraded = earliest("")
-            .filter(|claim| claim.revision == FIRST && claim.source.namespace != ingress.1);
-        route.or(upgraded).map_or(Owner::Ingress, Owner::Gateway)
+        names
+            .filter_map(|name| self.claims.get(name)?.get_min())
+            .min()
+    }
+
+    fn earliest_hostless_claim(&self) -> Option<&HostClaim> {
+        self.claims.get("")?.get_min()
     }
 }
 
@@ -183,13 +217,17 @@ fn claims_of<'a>(
 /// On a tie within one namespace the Ingress wins. Such a tie arises when a user replaces an
 /// Ingress with a route, which inherits the rank of the Ingress. The host then stays with the
 /// Ingress until the Ingress is deleted.
-fn earlier<'a>(gateway: Option<&'a HostClaim>, ingress: Option<(Rank, &str)>) -> Owner<'a> {
+fn owner_of_earlier_claim<'a>(
+    gateway: Option<&'a HostClaim>,
+    ingress: Option<(Rank, &str)>,
+) -> Owner<'a> {
     let Some((rank, namespace)) = ingress else {
         return gateway.map_or(Owner::Nobody, Owner::Gateway);
     };
     let wins = |claim: &&HostClaim| {
         let own = Rank::Revision(claim.revision);
-        own < rank || own == rank && claim.source.namespace != namespace
+        let wins_tie = own == rank && claim.source.namespace != namespace;
+        own < rank || wins_tie
     };
     gateway.filter(wins).map_or(Owner::Ingress, Owner::Gateway)
 }

@@ -1,15 +1,12 @@
-//! The routing table of all Ingresses. The time for an update depends only on the size of the
-//! Ingress that changed. Clones of the table share memory.
+//! The routing table of all Ingresses. [`Table::find`] routes a request. The time for an update
+//! depends only on the size of the Ingress that changed. Clones of the table share memory.
 //!
-//! The *owner* of a host is the namespace with the earliest *claim* to it: the namespace that first
-//! named the host in an Ingress. A claim's *rank* says when the claim was made. The owner can share
-//! the host with other namespaces, whose rules are then served too. Each request derives the owners
-//! from the ranks, so the order of updates does not matter.
+//! The *owner* of a host is the namespace that first named the host in an Ingress. The owner can
+//! share the host with other namespaces, whose rules are then served too. Owners are derived for
+//! each request, so the order of updates does not matter.
 //!
-//! The rules are stored in an [`Index`] by *slot*: something that Ingresses compete for, such as a
-//! host, or one path on a host. A *claimant* is one Ingress's entry in a slot, and `Index::first`
-//! returns the earliest claimant. Slots for paths belong to a *scope*, which is a host within one
-//! namespace. Rules that name no host are *hostless*.
+//! Ingresses compete for each [`Slot`] of the [`Index`], such as a host, or one path on a host. A
+//! [`Claimant`] is one Ingress's entry in a slot, and `Index::first` returns the earliest one.
 
 mod annotated;
 mod canaries;
@@ -75,18 +72,19 @@ impl Table {
             self.costs.insert(name.namespace.clone(), (cost, extras));
         }
         if let Some(old) = self.ingresses.remove(name) {
-            self.count(&old, -1);
+            self.add_to_feature_counts(&old, -1);
             self.index.remove(&old);
         }
         if let Some(new) = rules.map(Arc::new) {
-            self.count(&new, 1);
+            self.add_to_feature_counts(&new, 1);
             self.index.insert(&new);
             self.ingresses.insert(new.name.clone(), new);
         }
         true
     }
 
-    fn count(&mut self, rules: &Rules, step: isize) {
+    /// Adds `step`, which is 1 or -1, to the count of each feature that the Ingress uses.
+    fn add_to_feature_counts(&mut self, rules: &Rules, step: isize) {
         let items = || rules.items.iter();
         for (count, applies) in [
             (
@@ -119,7 +117,7 @@ impl Table {
 
     /// How much of its budget a namespace uses.
     pub(crate) fn cost(&self, namespace: &str) -> usize {
-        self.costs.get(namespace).map_or(0, |costs| costs.0)
+        self.costs.get(namespace).map_or(0, |&(cost, _)| cost)
     }
 
     /// How much of the budget is used by the namespace's Ingresses other than `name`.
@@ -129,7 +127,10 @@ impl Table {
 
     /// As [`Table::cost_of_others`], for the budget for snippets and aliases.
     pub fn extras_of_others(&self, name: &ObjectName) -> usize {
-        let all = self.costs.get(&name.namespace).map_or(0, |costs| costs.1);
+        let all = self
+            .costs
+            .get(&name.namespace)
+            .map_or(0, |&(_, extras)| extras);
         all - self.get(name).map_or(0, |rules| rules.extras)
     }
 
@@ -144,6 +145,11 @@ impl Table {
 
     /// Finds the rule for a request. `host` is in lower case and has no port. `path` must be
     /// [normalized](caravel_gateway::path::normal).
+    ///
+    /// 1. `fast_lookup` finds the rule if one small Ingress has the host to itself. Otherwise
+    ///    `full_lookup` does.
+    /// 2. If the rule's namespace has guards, `apply_guards` may refuse the request, or route it to
+    ///    a guarded rule instead.
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let found = self
             .fast_lookup(host, path)
@@ -155,65 +161,78 @@ impl Table {
         Some(self.apply_guards(found, host, path))
     }
 
-    /// Finds the matching rule, before guards are applied. There are three levels: a host without
-    /// any route falls back to its wildcard, and then to the hostless rules. The request carries
-    /// the host's cookies, so at each level it may reach only the host's owner and the namespaces
-    /// that the owner shares the host with.
+    /// Finds the matching rule, before guards are applied. A request for `a.test` tries three
+    /// levels, and moves on only if a level has no routes:
+    ///
+    /// 1. the rules for `a.test`,
+    /// 2. the rules for `*.test`,
+    /// 3. the *hostless* rules, which name no host, in `match_hostless`.
+    ///
+    /// The first level that is claimed decides who owns the request. The request carries the host's
+    /// cookies, so at every level it may reach only that owner and the namespaces that the owner
+    /// shares the host with.
     fn full_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
-        let mut closest = None;
-        for claimant in self.host_owners(host) {
-            // `claimant` owns the host or wildcard of this level. `owner` is the claimant of the
-            // first level that has one, and `ingress_host` is its host or wildcard.
-            let owner = *closest.get_or_insert(claimant);
-            let (host, ingress_host) = (&*claimant.item.host, &*owner.item.host);
+        let mut request_owner = None;
+        for level_owner in self.host_owners(host) {
+            let owner = *request_owner.get_or_insert(level_owner);
+            // These differ only if the request has fallen back from `a.test` to `*.test`.
+            let level_host = &*level_owner.item.host;
+            let ingress_host = &*owner.item.host;
             let admits = |namespace: &str| self.is_open_to(&owner, namespace);
-            // In the usual case the host is not shared, and no list of namespaces is allocated.
+            // List the namespaces that this level serves and the request may reach. In the usual
+            // case the host is not shared, and no list is allocated.
             let only_owner = [owner.namespace()];
-            let is_unshared =
-                only_owner == [claimant.namespace()] && self.sharing(&claimant).is_none();
-            let admitted = (!is_unshared).then(|| {
-                let mut namespaces = self.served_namespaces(claimant);
-                namespaces.retain(|namespace| admits(namespace));
-                namespaces
-            });
-            let namespaces = admitted.as_deref().unwrap_or(&only_owner);
-            if let Some(route) = self.match_path(namespaces, host, path) {
+            let is_unshared = owner.namespace() == level_owner.namespace()
+                && self.sharing(&level_owner).is_none();
+            let mut admitted;
+            let namespaces: &[&str] = if is_unshared {
+                &only_owner
+            } else {
+                admitted = self.served_namespaces(level_owner);
+                admitted.retain(|namespace| admits(namespace));
+                &admitted
+            };
+            if let Some(route) = self.match_path(namespaces, level_host, path) {
                 return Some(Route {
                     ingress_host,
                     ..route
                 });
             }
             // An annotation can make this host an alias, which is routed by another host's rules.
-            let alias = self.alias(claimant);
+            let alias = self.alias(level_owner);
             if let Some(alias) = alias.filter(|alias| admits(alias.namespace())) {
+                // After a fallback to the wildcard, the alias must not lead the request to a
+                // namespace that it may not reach.
                 return self.follow_alias(alias, path).filter(|route| {
-                    host == ingress_host || admits(&route.backend.ingress.namespace)
+                    level_host == ingress_host || admits(&route.backend.ingress.namespace)
                 });
             }
             // If the host has routes but none matched, do not fall back to the next level.
-            if namespaces.iter().any(|namespace| {
+            let has_routes = namespaces.iter().any(|namespace| {
                 self.index
-                    .first(Slot::Routed(Scope::new(namespace, host)))
+                    .first(Slot::Routed(Scope::new(namespace, level_host)))
                     .is_some()
-            }) {
-                return self.default_of(namespaces, host).map(|route| Route {
+            });
+            if has_routes {
+                return self.default_of(namespaces, level_host).map(|route| Route {
                     ingress_host,
                     ..route
                 });
             }
         }
-        let route = self.match_hostless(closest, path)?;
-        let ingress_host = closest.map_or("", |owner| &*owner.item.host);
+        let route = self.match_hostless(request_owner, path)?;
+        let ingress_host = request_owner.map_or("", |owner| &*owner.item.host);
         Some(Route {
             ingress_host,
             ..route
         })
     }
 
-    /// Matches the hostless rules. `owner` is the owner of the request's host, if it has one. In
-    /// that case, the rule that wins a slot is used only if the host is shared with that rule's
-    /// namespace. Otherwise the owner's own rule for the same path is used, if there is one.
+    /// Matches the hostless rules: the exact path, then the prefixes from the longest, and then the
+    /// default backend. `owner` is the owner of the request's host, if it has one.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
+        // Selects the usable rule of a slot. That is the slot's winner, unless the request may not
+        // reach the winner's namespace. The owner's own rule in that slot is then used, if any.
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
                 return winner;
@@ -223,10 +242,12 @@ impl Table {
                 .filter(|winner| self.is_open_to(&owner, winner.namespace()))
                 .or_else(|| self.index.distinct_claimants(slot).find(is_own))
         };
+        // These are the winners of the prefixes that match the path, the shortest first.
         let mut prefixes = self.prefixes(path);
         let exact = Key::from(Slot::Exact(Scope::HOSTLESS, path));
         let exact = select(exact, self.winner(exact, &prefixes));
         if owner.is_some() {
+            // Pass each prefix through `select` too. Without an owner, that would change nothing.
             let winners = std::mem::take(&mut prefixes);
             for slot in Scope::HOSTLESS.prefixes(path) {
                 let winner = winners.iter().find(|winner| winner.key == slot);
@@ -240,6 +261,8 @@ impl Table {
         })
     }
 
+    /// Matches the paths that `namespaces` have on a host. Literal paths are looked up in the
+    /// index. If the host has regular expressions, its rules are tried one by one instead.
     fn match_path(&self, namespaces: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
         if namespaces
             .iter()
@@ -247,13 +270,10 @@ impl Table {
         {
             return self.search_host(namespaces, host, path);
         }
-        self.route_in(
-            &namespaces
-                .iter()
-                .map(|namespace| Scope::new(namespace, host)),
-            path,
-        )?
-        .route(self)
+        let scopes = namespaces
+            .iter()
+            .map(|namespace| Scope::new(namespace, host));
+        self.route_in(&scopes, path)?.route(self)
     }
 
     /// The route for a request that matches no path of its host. The first of `namespaces` is the
@@ -262,7 +282,7 @@ impl Table {
         let owner = *namespaces.first()?;
         // `Slot::Unmatched` holds the host's catch-all entries. `has_paths` says whether the
         // entry's Ingress also has paths on this host.
-        let unmatched = |has_paths| {
+        let catch_all = |has_paths| {
             self.index
                 .first(Slot::Unmatched(Scope::new(owner, host), has_paths))
         };
@@ -276,11 +296,13 @@ impl Table {
         let default = namespaces
             .iter()
             .find_map(|namespace| self.index.first(Slot::Default(Scope::new(namespace, host))));
-        default
-            .or_else(|| unmatched(false))
+        let catch_all_without_paths = || catch_all(false);
+        let catch_all_with_paths = || catch_all(true);
+        let chosen = default
+            .or_else(catch_all_without_paths)
             .or_else(hostless)
-            .or_else(|| unmatched(true))?
-            .route(self)
+            .or_else(catch_all_with_paths)?;
+        chosen.route(self)
     }
 
     /// The TLS Secret that the host's owner has configured for the host or for its wildcard.
@@ -309,13 +331,14 @@ impl Table {
     /// owner, even if an Ingress lists it under `tls`.
     fn host_owners(&self, host: &str) -> impl Iterator<Item = Claimant<'_>> {
         let name = Some(host).filter(|host| !is_address(host));
+        // The wildcard is looked up only if the caller gets that far.
         let wildcard = std::iter::once_with(move || self.wildcard(name?));
         let owner = name.and_then(|name| self.owner(name));
         owner.into_iter().chain(wildcard.flatten())
     }
 
-    /// Finds the exact match for `path`, or else the longest prefix. If scopes match equally well,
-    /// the first of them wins.
+    /// Finds the exact match for `path`, or else the longest prefix. A scope is a host within one
+    /// namespace. If scopes match equally well, the first of them wins.
     fn route_in<'a>(
         &self,
         scopes: &(impl DoubleEndedIterator<Item = Scope<'a>> + Clone),
@@ -323,6 +346,7 @@ impl Table {
     ) -> Option<Claimant<'_>> {
         let exact = |scope| self.index.first(Slot::Exact(scope, path));
         let longest_prefix = || {
+            // The scopes are reversed, because `max_by_key` returns the last of equal elements.
             let slots = scopes.clone().rev().flat_map(|scope| scope.prefixes(path));
             let matches = slots.filter_map(|slot| self.index.first(slot));
             matches.max_by_key(|prefix| prefix.item.path().map(str::len))

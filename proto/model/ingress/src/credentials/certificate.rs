@@ -51,28 +51,31 @@ pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], SecretError> {
 ///
 /// # Errors
 /// Either one is invalid, or the key does not match. The message never quotes them.
-pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
-    let chain = chain.unwrap_or_default();
-    let leaf = chain
-        .first()
-        .and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
-    let (_, leaf) = leaf.ok_or(SecretError::BadCertificate)?;
+pub fn from_pem(chain_pem: &[u8], key_pem: &[u8]) -> Result<Certificate, SecretError> {
+    let chain = CertificateDer::pem_slice_iter(chain_pem)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| SecretError::BadCertificate)?;
+    let leaf_der = chain.first().ok_or(SecretError::BadCertificate)?;
+    let (_, leaf) =
+        x509_parser::parse_x509_certificate(leaf_der).map_err(|_| SecretError::BadCertificate)?;
     let expires = Timestamp::from_second(leaf.validity().not_after.timestamp());
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| SecretError::BadKey)?;
+    let key_der = PrivateKeyDer::from_pem_slice(key_pem).map_err(|_| SecretError::BadKey)?;
     let provider = caravel_tls::provider();
-    let key = provider.key_provider.load_private_key(key);
-    let key = key.map_err(SecretError::UnsupportedKey)?;
+    let signing_key = provider
+        .key_provider
+        .load_private_key(key_der)
+        .map_err(SecretError::UnsupportedKey)?;
     // Compare the public keys here, because rustls's own comparison parses only X.509 version 3.
     // rustls can still serve an older certificate, since a server need not parse its certificate.
-    if key
+    let certified_public_key = leaf.public_key().raw;
+    if signing_key
         .public_key()
-        .is_some_and(|own| *own != *leaf.public_key().raw)
+        .is_some_and(|public_key| *public_key != *certified_public_key)
     {
         return Err(SecretError::Mismatch);
     }
     Ok(Certificate {
-        key: CertifiedKey::new(chain, key),
+        key: CertifiedKey::new(chain, signing_key),
         expires: expires.unwrap_or(Timestamp::MAX),
     })
 }
@@ -106,13 +109,15 @@ mod tests {
 
     #[test]
     fn a_certificate_needs_its_own_key() {
-        let [(crt, key), (_, other)] = [(); 2].map(|()| {
+        let generate = || {
             let generated = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
             (generated.cert.pem(), generated.signing_key.serialize_pem())
-        });
+        };
+        let (crt, key) = generate();
+        let (_, other_key) = generate();
         for (crt, key, expected) in [
             (&crt, &key, None),
-            (&crt, &other, Some("tls.key does not match tls.crt")),
+            (&crt, &other_key, Some("tls.key does not match tls.crt")),
             (&key, &key, Some("tls.crt is not a PEM certificate")),
             (
                 &crt,
@@ -120,13 +125,9 @@ mod tests {
                 Some("tls.key is not an unencrypted PEM private key"),
             ),
         ] {
-            assert_eq!(
-                from_pem(crt.as_bytes(), key.as_bytes())
-                    .err()
-                    .map(|error| error.to_string())
-                    .as_deref(),
-                expected
-            );
+            let error = from_pem(crt.as_bytes(), key.as_bytes()).err();
+            let message = error.map(|error| error.to_string());
+            assert_eq!(message.as_deref(), expected);
         }
         assert_eq!(
             pem(&Secret::default()).unwrap_err().to_string(),

@@ -40,7 +40,11 @@ impl Update {
     /// `/auth-file`, and otherwise its certificate.
     pub fn of(name: ObjectName, secret: &Secret) -> Self {
         let users = Layout::of_feed_name(&name).map(|(layout, _)| htpasswd::read(secret, layout).0);
-        let pem = certificate::pem(secret).ok().filter(|_| users.is_none());
+        let pem = if users.is_some() {
+            None
+        } else {
+            certificate::pem(secret).ok()
+        };
         let [chain, key] = pem
             .unwrap_or_default()
             .map(|bytes| String::from_utf8_lossy(bytes).into());
@@ -86,10 +90,10 @@ mod tests {
             },
             ObjectName::new("a", "s"),
         );
-        let users = Layout::File.feed_name(&name);
+        let name_of_users = Layout::File.feed_name(&name);
         for expected in [
             json!({"name": name, "chain": "c", "key": "k"}),
-            json!({"name": users, "chain": "", "key": "", "users": "u:{SHA}h\n"}),
+            json!({"name": name_of_users, "chain": "", "key": "", "users": "u:{SHA}h\n"}),
         ] {
             let name = serde_json::from_value(expected["name"].clone()).unwrap();
             assert_eq!(

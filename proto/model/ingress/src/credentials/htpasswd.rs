@@ -11,6 +11,10 @@ const MAX_BCRYPT_COST: u32 = 12;
 /// The highest and the default number of rounds of SHA-crypt.
 const MAX_ROUNDS: u32 = 100_000;
 const DEFAULT_ROUNDS: u32 = 5000;
+/// The lengths of the parts of a hash, in characters.
+const BCRYPT_DIGEST_LENGTH: usize = 53;
+const MD5_DIGEST_LENGTH: usize = 22;
+const MAX_MD5_SALT_LENGTH: usize = 8;
 
 /// How a Secret holds its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,82 +95,123 @@ impl<'a> Hash<'a> {
     pub fn parse(text: &'a str) -> Result<Self, UnsupportedHash> {
         const UNKNOWN: &str =
             "its hash is not bcrypt, apr1, MD5-crypt, SHA-crypt, {SHA}, {SSHA} or {PLAIN}";
+        // These formats are written `{SCHEME}value`.
         match text.split_once('}') {
             Some(("{PLAIN", password)) => return Ok(Self::Plain(password)),
             Some(("{SHA" | "{SSHA", digest)) => return Ok(Self::Sha1(digest)),
             _ => {}
         }
-        let (kind, rounds, salt, digest) = match Vec::from_iter(text.splitn(6, '$'))[..] {
-            ["", "2a" | "2b" | "2y", cost, digest] if digest.len() == 53 => {
-                return match cost.parse::<u32>() {
-                    Ok(cost @ 4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt { cost, digest }),
-                    _ => Err(UnsupportedHash("its bcrypt cost is not from 4 to 12")),
-                };
+        // The others are written `$scheme$…$digest`, so their first part is empty. No format has
+        // more than five parts, and a sixth makes the text invalid.
+        let parts = Vec::from_iter(text.splitn(6, '$'));
+        match parts[..] {
+            ["", "2a" | "2b" | "2y", cost, digest] if digest.len() == BCRYPT_DIGEST_LENGTH => {
+                Self::bcrypt(cost, digest)
             }
-            ["", kind @ ("apr1" | "1"), salt, digest] if salt.len() <= 8 && digest.len() == 22 => {
-                let prefix = &text[..kind.len() + 2];
-                return Ok(Self::Md5Crypt {
+            ["", scheme @ ("apr1" | "1"), salt, digest]
+                if salt.len() <= MAX_MD5_SALT_LENGTH && digest.len() == MD5_DIGEST_LENGTH =>
+            {
+                let prefix = if scheme == "apr1" { "$apr1$" } else { "$1$" };
+                Ok(Self::Md5Crypt {
                     prefix,
                     salt,
                     digest,
-                });
+                })
             }
-            ["", kind @ ("5" | "6"), salt, digest] => (kind, Some(DEFAULT_ROUNDS), salt, digest),
-            ["", kind @ ("5" | "6"), rounds, salt, digest] => {
-                let rounds = rounds
-                    .strip_prefix("rounds=")
-                    .and_then(|count| count.parse().ok());
-                (kind, rounds, salt, digest)
-            }
-            _ => return Err(UnsupportedHash(UNKNOWN)),
-        };
-        let rounds = rounds.filter(|rounds| (1000..=MAX_ROUNDS).contains(rounds));
-        let rounds = rounds.ok_or(UnsupportedHash("its rounds are not from 1,000 to 100,000"))?;
-        Ok(Self::ShaCrypt {
-            is_512: kind == "6",
-            rounds,
-            salt,
-            digest,
-        })
+            ["", scheme @ ("5" | "6"), salt, digest] => Ok(Self::ShaCrypt {
+                is_512: scheme == "6",
+                rounds: DEFAULT_ROUNDS,
+                salt,
+                digest,
+            }),
+            ["", scheme @ ("5" | "6"), rounds, salt, digest] => Ok(Self::ShaCrypt {
+                is_512: scheme == "6",
+                rounds: parse_rounds(rounds)?,
+                salt,
+                digest,
+            }),
+            _ => Err(UnsupportedHash(UNKNOWN)),
+        }
+    }
+
+    fn bcrypt(cost: &str, digest: &'a str) -> Result<Self, UnsupportedHash> {
+        match cost.parse::<u32>() {
+            Ok(cost @ 4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt { cost, digest }),
+            _ => Err(UnsupportedHash("its bcrypt cost is not from 4 to 12")),
+        }
+    }
+}
+
+/// Parses the part `rounds=N` of a SHA-crypt hash.
+fn parse_rounds(part: &str) -> Result<u32, UnsupportedHash> {
+    let count = part.strip_prefix("rounds=");
+    match count.and_then(|count| count.parse::<u32>().ok()) {
+        Some(rounds @ 1000..=MAX_ROUNDS) => Ok(rounds),
+        _ => Err(UnsupportedHash("its rounds are not from 1,000 to 100,000")),
     }
 }
 
 /// Returns the usable lines of a Secret, as `user:hash`, and a message about the first problem. The
 /// message never quotes the Secret.
 pub fn read(secret: &Secret, layout: Layout) -> (String, Option<String>) {
-    let mut data = secret.data.iter().flatten();
-    let file = match layout {
-        Layout::File => match data.find(|(key, _)| *key == "auth") {
-            Some((_, file)) => String::from_utf8_lossy(&file.0).into_owned(),
-            None => return (String::new(), Some("it has no key auth".to_owned())),
-        },
-        Layout::Map => String::from_iter(data.map(|(user, hash)| {
-            let hash = String::from_utf8_lossy(&hash.0);
-            format!("{user}:{}\n", hash.lines().next().unwrap_or_default())
-        })),
+    let Some(file) = htpasswd_file(secret, layout) else {
+        return (String::new(), Some("it has no key auth".to_owned()));
     };
-    let (mut usable, mut problem) = (String::new(), None);
+    let mut usable = String::new();
+    let mut first_problem = None;
     let lines = file
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
-    for (number, line) in (1..).zip(lines) {
-        let mut fields = line.split(':');
-        let (user, hash) = (
-            fields.next().unwrap_or_default(),
-            fields.next().unwrap_or_default(),
-        );
-        let why = match Hash::parse(hash) {
-            Ok(_) if usable.len() + user.len() + hash.len() + 2 <= MAX_BYTES => {
-                usable.extend([user, ":", hash, "\n"]);
-                continue;
-            }
-            Ok(_) => "the users exceed 32 KiB",
-            Err(UnsupportedHash(why)) => why,
-        };
-        problem.get_or_insert_with(|| format!("user number {number} cannot log in: {why}"));
+    for (index, line) in lines.enumerate() {
+        let appended = append_user(&mut usable, line);
+        if let Err(why) = appended
+            && first_problem.is_none()
+        {
+            let number = index + 1;
+            first_problem = Some(format!("user number {number} cannot log in: {why}"));
+        }
     }
-    let problem = problem.or_else(|| usable.is_empty().then(|| "it has no users".to_owned()));
-    (usable, problem)
+    if usable.is_empty() && first_problem.is_none() {
+        first_problem = Some("it has no users".to_owned());
+    }
+    (usable, first_problem)
+}
+
+/// Returns the Secret's users as an htpasswd file, or `None` if the key `auth` is needed and
+/// missing.
+fn htpasswd_file(secret: &Secret, layout: Layout) -> Option<String> {
+    match layout {
+        Layout::File => {
+            let file = secret.data.as_ref()?.get("auth")?;
+            Some(String::from_utf8_lossy(&file.0).into_owned())
+        }
+        Layout::Map => {
+            let lines = secret.data.iter().flatten().map(|(user, value)| {
+                let text = String::from_utf8_lossy(&value.0);
+                let hash = text.lines().next().unwrap_or_default();
+                format!("{user}:{hash}\n")
+            });
+            Some(lines.collect())
+        }
+    }
+}
+
+/// Appends the user and the hash of a line `user:hash:comment` to `usable`, or returns the reason
+/// why the user cannot log in.
+fn append_user(usable: &mut String, line: &str) -> Result<(), &'static str> {
+    let mut fields = line.split(':');
+    let user = fields.next().unwrap_or_default();
+    let hash = fields.next().unwrap_or_default();
+    if let Err(UnsupportedHash(why)) = Hash::parse(hash) {
+        return Err(why);
+    }
+    let pieces = [user, ":", hash, "\n"];
+    let length: usize = pieces.iter().map(|piece| piece.len()).sum();
+    if usable.len() + length > MAX_BYTES {
+        return Err("the users exceed 32 KiB");
+    }
+    usable.extend(pieces);
+    Ok(())
 }
 
 /// The hash of a user, in lines that [`read`] returned.
@@ -182,13 +227,14 @@ mod tests {
 
     #[test]
     fn nodes_get_only_usable_hashes() {
-        let costly = format!("a:$2y$13${}", "x".repeat(53));
+        let costly = format!("a:$2y$13${}", "x".repeat(BCRYPT_DIGEST_LENGTH));
         let long = format!("a:{{PLAIN}}{}\nb:{{PLAIN}}p", "x".repeat(MAX_BYTES));
         // Columns: the layout, the Secret's key and value, the usable lines, and a part of the
         // problem's message.
         #[rustfmt::skip] // a table
         let cases = [
             (Layout::File, "auth", "# note\r\na:{SHA}x:comment\r\n\n", "a:{SHA}x\n", ""),
+            // The second user has a DES-crypt hash, which is not supported.
             (Layout::File, "auth", "a:{SHA}x\nb:rl.3StKT.4T8M", "a:{SHA}x\n", "user number 2 cannot log in: its hash is not"),
             (Layout::File, "auth", &costly, "", "bcrypt cost"),
             (Layout::File, "auth", "a:$6$rounds=999999999$s$d", "", "rounds"),

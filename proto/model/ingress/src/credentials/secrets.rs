@@ -32,7 +32,8 @@ impl SecretNames {
         let Some(new) = new.filter(|(_, secrets): &(_, Arc<[_]>)| !secrets.is_empty()) else {
             return self.0.remove(ingress).is_some();
         };
-        self.0.insert(ingress.clone(), new.clone()) != Some(new)
+        let old = self.0.insert(ingress.clone(), new.clone());
+        old != Some(new)
     }
 
     /// Adds the Secrets of another kind of object, such as a Gateway. `created` is its creation
@@ -53,8 +54,9 @@ impl SecretNames {
                 own.push(secret);
             }
         }
-        let round = |round: usize| by_namespace.values().filter_map(move |own| own.get(round));
-        let round_robin = (0..MAX_SECRETS_OF_NAMESPACE).flat_map(round);
+        let nth_of_each =
+            |index: usize| by_namespace.values().filter_map(move |own| own.get(index));
+        let round_robin = (0..MAX_SECRETS_OF_NAMESPACE).flat_map(nth_of_each);
         round_robin.take(MAX_SECRETS).copied().cloned().collect()
     }
 }

@@ -27,9 +27,11 @@ pub struct Affinity {
 impl Affinity {
     /// Returns `None` unless cookie affinity is on.
     pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
-        let is_on = annotations.read("affinity", |kind| {
-            one_of(kind, &["cookie"], "is not cookie")
-        });
+        let is_on = annotations
+            .read("affinity", |kind| {
+                one_of(kind, &["cookie"], "is not cookie")
+            })
+            .is_some();
         // The next two annotations are only validated.
         annotations.read("affinity-mode", |mode| {
             one_of(
@@ -71,14 +73,14 @@ impl Affinity {
                 .flag("session-cookie-change-on-failure")
                 .unwrap_or_default(),
         };
-        is_on.map(|()| affinity)
+        is_on.then_some(affinity)
     }
 
-    /// Whether the request's cookie names the Service whose [`service_key`] is `backend`, even if
+    /// Whether the request's cookie names the Service whose [`service_key`] is `service`, even if
     /// the cookie's pod no longer exists.
-    pub fn is_for(&self, request: &Variables<'_>, backend: u64) -> bool {
+    pub fn is_for(&self, request: &Variables<'_>, service: u64) -> bool {
         self.keys(request)
-            .is_some_and(|(_, service)| service == backend)
+            .is_some_and(|(_, named)| named == service)
     }
 
     /// The pod that the request's cookie names.
@@ -124,9 +126,8 @@ impl Affinity {
     /// Parses the request's cookie into the hashes of its pod and its Service.
     fn keys(&self, request: &Variables<'_>) -> Option<(u64, u64)> {
         let (pod, service) = request.cookie(&self.name)?.split_once('.')?;
-        u64::from_str_radix(pod, 16)
-            .ok()
-            .zip(u64::from_str_radix(service, 16).ok())
+        let parse = |hex: &str| u64::from_str_radix(hex, 16).ok();
+        Some((parse(pod)?, parse(service)?))
     }
 }
 

@@ -9,8 +9,8 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 use super::given::{AnnotationReader, Parsed};
 
 /// The most aliases from each of the two annotations. The limit is needed because the API server
-/// records in another annotation when the Ingress first claimed each of its hosts, including every
-/// alias.
+/// keeps a *record of claims* in another annotation: the time at which the Ingress first named each
+/// of its hosts and aliases.
 const MAX_ALIASES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,68 +23,61 @@ pub(crate) struct Alias {
 
 pub(super) fn parse(list: &str) -> Parsed<Vec<String>> {
     let hosts = list.split([',', ' ', '\n']).filter(|host| !host.is_empty());
+    // One host more than the limit suffices to detect a list that is too long.
     let hosts = Vec::from_iter(hosts.take(MAX_ALIASES + 1).map(str::to_ascii_lowercase));
-    if hosts.len() > MAX_ALIASES
-        || !hosts
-            .iter()
-            .all(|host| is_name(host.strip_prefix("*.").unwrap_or(host)))
-    {
+    let is_valid = |host: &String| is_dns_name(host.strip_prefix("*.").unwrap_or(host));
+    if hosts.len() > MAX_ALIASES || !hosts.iter().all(is_valid) {
         return Err("is not a list of up to 64 hosts");
     }
     Ok(hosts)
 }
 
-fn is_name(host: &str) -> bool {
-    names::dns_subdomain(host).is_empty() && host.parse::<std::net::IpAddr>().is_err()
+/// Whether `host` is a valid DNS name, and not an IP address.
+fn is_dns_name(host: &str) -> bool {
+    let problems = names::dns_subdomain(host);
+    problems.is_empty() && host.parse::<std::net::IpAddr>().is_err()
 }
 
-/// The Ingress's aliases, except those that are hosts in `rules`. The API server's record of claims
-/// lists the aliases in the order of this map, so that order must not change.
+/// The Ingress's aliases, except those that are hosts in `rules`. The record of claims lists the
+/// aliases in the order of this map, so that order must not change.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
-    let Some(mut annotations) = ingress
-        .metadata
-        .annotations
-        .as_ref()
-        .map(AnnotationReader::new)
-    else {
+    let Some(annotations) = &ingress.metadata.annotations else {
         return aliases;
     };
+    let mut reader = AnnotationReader::new(annotations);
     let hosts = || {
         rules
             .iter()
             .filter_map(|rule| rule.host.as_deref())
             .filter(|host| !host.is_empty())
     };
-    // A canary Ingress has no aliases. `server-alias` applies to the first host.
-    let Some(first) = hosts()
-        .next()
-        .filter(|_| annotations.flag("canary") != Some(true))
-    else {
+    let Some(first_host) = hosts().next() else {
         return aliases;
     };
-    for name in annotations.read("server-alias", parse).unwrap_or_default() {
-        aliases.insert(
-            name,
-            Alias {
-                of: first.into(),
-                redirects: false,
-            },
-        );
+    // A canary Ingress has no aliases.
+    if reader.flag("canary") == Some(true) {
+        return aliases;
     }
-    if annotations.flag("from-to-www-redirect") == Some(true) {
+    for name in reader.read("server-alias", parse).unwrap_or_default() {
+        let alias = Alias {
+            of: first_host.into(),
+            redirects: false,
+        };
+        aliases.insert(name, alias);
+    }
+    if reader.flag("from-to-www-redirect") == Some(true) {
         for host in BTreeSet::from_iter(hosts()).into_iter().take(MAX_ALIASES) {
-            let name = host
-                .strip_prefix("www.")
-                .map_or_else(|| format!("www.{host}"), String::from);
-            if is_name(&name) {
-                aliases.insert(
-                    name,
-                    Alias {
-                        of: host.into(),
-                        redirects: true,
-                    },
-                );
+            let name = match host.strip_prefix("www.") {
+                Some(without_www) => without_www.to_owned(),
+                None => format!("www.{host}"),
+            };
+            if is_dns_name(&name) {
+                let alias = Alias {
+                    of: host.into(),
+                    redirects: true,
+                };
+                aliases.insert(name, alias);
             }
         }
     }

@@ -86,12 +86,13 @@ impl Basic {
 fn own_secret(text: &str, own: &str) -> Parsed<ObjectName> {
     let (namespace, name) = text.split_once('/').unwrap_or((own, text));
     if namespace != own {
-        Err("is in another namespace")
-    } else if names::dns_subdomain(name).is_empty() {
-        Ok(ObjectName::new(own, name))
-    } else {
-        Err("is not a Secret's name")
+        return Err("is in another namespace");
     }
+    let name_errors = names::dns_subdomain(name);
+    if !name_errors.is_empty() {
+        return Err("is not a Secret's name");
+    }
+    Ok(ObjectName::new(own, name))
 }
 
 impl External {
@@ -184,7 +185,8 @@ fn authority(text: &str) -> Parsed<Authority> {
     const INVALID: &str = "has no valid host: it must be a name, an address or $host";
     let authority: Authority = text.to_ascii_lowercase().parse().map_err(|_| INVALID)?;
     let host = authority.host();
-    if text.contains('@') || host.len() != text.len() && authority.port_u16().is_none() {
+    let has_invalid_port = host.len() != text.len() && authority.port_u16().is_none();
+    if text.contains('@') || has_invalid_port {
         return Err(INVALID);
     }
     let name = host.trim_end_matches('.');

@@ -57,12 +57,14 @@ impl Canary {
 
     /// Whether the canary gets this request. `random` is a random number for the weighted choice.
     pub fn takes(&self, request: &Variables<'_>, random: u64) -> bool {
+        // The header decides nothing (`None`) unless it matches or says `always` or `never`.
         let header = self.header.as_ref().and_then(|name| request.header(name));
         let by_header = header.and_then(|header| match (&self.value, &self.pattern) {
             (Some(value), _) => (**value == *header).then_some(true),
             (None, Some(pattern)) => {
                 let groups = pattern.captures(header.as_bytes(), &mut CpuBudget::default());
-                groups.ok().flatten().map(|_| true)
+                let is_match = matches!(groups, Ok(Some(_)));
+                is_match.then_some(true)
             }
             (None, None) => always_or_never(header),
         });

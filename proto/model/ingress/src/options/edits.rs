@@ -78,12 +78,14 @@ impl Edit<Template> {
 }
 
 impl Edits {
+    /// Turns templates into header values for one request. `substitute` fills in the variables.
     pub(crate) fn expand(
         given: &[Edit<Template>],
-        mut expand: impl FnMut(&Template) -> Result<String, Refusal>,
+        mut substitute: impl FnMut(&Template) -> Result<String, Refusal>,
     ) -> Result<Self, Refusal> {
-        let mut value =
-            |template| HeaderValue::from_str(&expand(template)?).map_err(|_| Refusal::LineBreak);
+        let mut value = |template| {
+            HeaderValue::from_str(&substitute(template)?).map_err(|_| Refusal::LineBreak)
+        };
         let edits = given.iter().map(|edit| {
             Ok(match edit {
                 Edit::Request(name, text) => Edit::Request(name.clone(), value(text)?),
@@ -124,7 +126,7 @@ impl Edits {
 
     /// The memory that the edits use, in bytes.
     pub fn size(&self) -> usize {
-        let text = |edit: &Edit<HeaderValue>| match edit {
+        let text_bytes = |edit: &Edit<HeaderValue>| match edit {
             Edit::Request(name, value) | Edit::Add(name, value, _) | Edit::Set(name, value) => {
                 name.as_str().len() + value.len()
             }
@@ -133,7 +135,7 @@ impl Edits {
         };
         self.0
             .iter()
-            .map(|edit| size_of_val(edit) + text(edit))
+            .map(|edit| size_of_val(edit) + text_bytes(edit))
             .sum()
     }
 
@@ -144,28 +146,19 @@ impl Edits {
             let Edit::Request(name, value) = edit else {
                 continue;
             };
-            if name == header::HOST
+            let is_invalid_host = name == header::HOST
                 && (value.as_bytes().contains(&b'@')
-                    || Authority::try_from(value.as_bytes()).is_err())
-            {
+                    || Authority::try_from(value.as_bytes()).is_err());
+            if is_invalid_host {
                 continue;
             }
-            // Remove variants of the header's name with underscores. CGI and similar interfaces
-            // would read a client's `X_User` as the `X-User` that is set here.
-            let is_alike = |other: &&HeaderName| {
-                other.as_str().contains('_')
-                    && other
-                        .as_str()
-                        .split(['_', '-'])
-                        .eq(name.as_str().split(['_', '-']))
-            };
-            for alike in Vec::from_iter(headers.keys().filter(is_alike).cloned()) {
-                headers.remove(alike);
-            }
+            remove_underscore_variants(headers, name);
             set(headers, name, value);
         }
     }
 
+    /// Applies the edits to a response's headers in three passes: `Hide`, then `Replace`, and then
+    /// `Add` and `Set` in their given order.
     pub fn response(&self, status: StatusCode, headers: &mut HeaderMap) {
         for edit in &self.0 {
             if let Edit::Hide(name) = edit {
@@ -174,7 +167,7 @@ impl Edits {
         }
         if self.0.iter().any(|edit| matches!(edit, Edit::Replace(..))) {
             for (name, value) in headers.iter_mut() {
-                if let Some(new) = self.translate(name, value) {
+                if let Some(new) = self.replace_in_header(name, value) {
                     *value = new;
                 }
             }
@@ -186,19 +179,21 @@ impl Edits {
         );
         for edit in &self.0 {
             match edit {
-                Edit::Add(_, value, is_always)
-                    if value.is_empty() || !(is_success || *is_always) => {}
-                Edit::Add(name, value, _) if name != header::CONTENT_TYPE => {
-                    _ = headers.append(name, value.clone())
+                Edit::Add(name, value, is_always) if is_success || *is_always => {
+                    add(headers, name, value)
                 }
-                Edit::Add(name, value, _) | Edit::Set(name, value) => set(headers, name, value),
+                Edit::Set(name, value) => set(headers, name, value),
                 _ => {}
             }
         }
     }
 
     /// Applies the `Replace` edits to one response header, and returns its new value if they apply.
-    fn translate(&self, name: &HeaderName, value: &HeaderValue) -> Option<HeaderValue> {
+    ///
+    /// `Location` is treated as a whole. `Refresh` and `Set-Cookie` have attributes after their
+    /// first part, which are treated one by one. For example, replacing the cookie path `/app/`
+    /// with `/` turns `id=1; Path=/app/x` into `id=1; Path=/x`.
+    fn replace_in_header(&self, name: &HeaderName, value: &HeaderValue) -> Option<HeaderValue> {
         let text = str::from_utf8(value.as_bytes()).ok()?;
         let attributes: &[_] = match name.as_str() {
             "location" => return self.replace(Field::Location, text)?.try_into().ok(),
@@ -222,20 +217,48 @@ impl Edits {
         parts.join(";").try_into().ok()
     }
 
-    /// Applies the first `Replace` edit that matches.
+    /// Applies the first `Replace` edit that matches. A domain must match as a whole, ignoring case
+    /// and leading dots. In a URL or a path, a prefix is replaced.
     fn replace(&self, wanted: Field, old: &str) -> Option<String> {
         self.0.iter().find_map(|edit| match edit {
             Edit::Replace(field, from, to) if *field == wanted && to.len() <= MAX_REPLACEMENT => {
-                let (from, to) = from.to_str().ok().zip(to.to_str().ok())?;
+                let from = from.to_str().ok()?;
+                let to = to.to_str().ok()?;
                 if wanted == Field::CookieDomain {
                     let [from, old] = [from, old].map(|domain| domain.trim_start_matches('.'));
                     from.eq_ignore_ascii_case(old).then(|| to.to_owned())
                 } else {
-                    Some([to, old.strip_prefix(from)?].concat())
+                    let rest = old.strip_prefix(from)?;
+                    Some([to, rest].concat())
                 }
             }
             _ => None,
         })
+    }
+}
+
+/// Removes the headers that spell `name` with underscores. CGI and similar interfaces would read a
+/// client's `X_User` as the `X-User` that an edit sets.
+fn remove_underscore_variants(headers: &mut HeaderMap, name: &HeaderName) {
+    let name_words = || name.as_str().split(['_', '-']);
+    let is_variant = |other: &&HeaderName| {
+        other.as_str().contains('_') && other.as_str().split(['_', '-']).eq(name_words())
+    };
+    let variants = Vec::from_iter(headers.keys().filter(is_variant).cloned());
+    for variant in variants {
+        headers.remove(variant);
+    }
+}
+
+fn add(headers: &mut HeaderMap, name: &HeaderName, value: &HeaderValue) {
+    if value.is_empty() {
+        return;
+    }
+    if name == header::CONTENT_TYPE {
+        // A response has only one `Content-Type`, so adding that header replaces it.
+        headers.insert(name, value.clone());
+    } else {
+        headers.append(name, value.clone());
     }
 }
 

@@ -65,16 +65,19 @@ impl Features {
             redirect: Redirect::read(annotations),
             basic: Basic::read(annotations, namespace),
             external: External::read(annotations),
-            satisfy_any: annotations.read("satisfy", |value| match value {
-                "any" | "all" => Ok(value == "any"),
-                _ => Err("is not any or all"),
-            }) == Some(true),
+            satisfy_any: annotations
+                .read("satisfy", |value| match value {
+                    "any" | "all" => Ok(value == "any"),
+                    _ => Err("is not any or all"),
+                })
+                .unwrap_or_default(),
             limits: Limits::read(annotations),
             affinity: Affinity::read(annotations),
             hash_by: annotations.read("upstream-hash-by", Template::parse),
             canary: Canary::read(annotations),
             default_backend: annotations.read("default-backend", |name| {
-                names::dns_label(name)
+                let problems = names::dns_label(name);
+                problems
                     .is_empty()
                     .then(|| name.into())
                     .ok_or("is not a Service's name")

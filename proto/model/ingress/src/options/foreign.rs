@@ -91,6 +91,16 @@ pub(crate) fn is_foreign(key: &str) -> bool {
 }
 
 /// Applies the annotations to `options`, and returns a problem for each that has no effect.
+///
+/// Each annotation is handled by the first of these that knows it:
+///
+/// 1. `traefik_is_tls_only`, for Traefik's choice between HTTP and HTTPS.
+/// 2. `Features::read`, for ingress-nginx's larger features, such as authentication.
+/// 3. `set_option`, for ingress-nginx's simple options.
+/// 4. `add_snippet`, for a snippet of nginx configuration.
+///
+/// An annotation that is invalid, or that none of them knows, becomes a problem. If it is a guard,
+/// it also closes the Ingress.
 pub(super) fn apply(
     options: &mut Options,
     namespace: &str,
@@ -98,20 +108,26 @@ pub(super) fn apply(
 ) -> Vec<Problem> {
     let (mut problems, mut reader) = (Vec::new(), AnnotationReader::new(annotations));
     if annotations.keys().any(|key| key.starts_with(NGINX)) {
-        // This parses the annotations of larger features, such as authentication. `reader.outcomes`
-        // records whether each annotation that it read was valid.
+        // The features are parsed in advance. `reader.outcomes` tells the loop below which
+        // annotations they have read, and whether each was valid.
         options.features = Features::read(&mut reader, namespace);
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
-        if let Some(is_tls_only) = traefik_ports(key, value) {
+        if let Some(is_tls_only) = traefik_is_tls_only(key, value) {
             // `ssl-redirect: "false"` prevents this redirect. That annotation has already been
             // applied, because the keys of ingress-nginx sort before Traefik's.
-            options.force_ssl_redirect |= is_tls_only && options.ssl_redirect;
+            if is_tls_only && options.ssl_redirect {
+                options.force_ssl_redirect = true;
+            }
             continue;
         }
         let name = key.strip_prefix(NGINX);
         let feature_outcome = name.and_then(|name| reader.outcomes.get(name).copied());
-        let result = feature_outcome.or_else(|| set(options, name?, value.trim(), annotations));
+        let result = match (feature_outcome, name) {
+            (None, Some(name)) => set_option(options, name, value.trim(), annotations),
+            _ => feature_outcome,
+        };
+        // `result` is `None` if neither the features nor `set_option` know the annotation.
         let why = match result {
             Some(Ok(())) => continue,
             Some(Err(why)) => format!("{:?} {why}", abbreviated(value)),
@@ -126,24 +142,13 @@ pub(super) fn apply(
             }
             None => "it is not supported".to_owned(),
         };
-        let is_misspelt = name.is_some_and(|name| MISSPELT.contains(&name));
-        let name = key.rsplit('/').next().unwrap_or_default();
-        let is_off = matches!(value.trim(), "" | "false" | "off")
-            && name != ALLOWLIST
-            && feature_outcome.is_none();
-        // Traefik's entry points `web` and `websecure` are the public ones, so selecting them
-        // restricts nothing.
-        let is_public = name.ends_with("entrypoints")
-            && value
-                .split(',')
-                .all(|entry| matches!(entry.trim(), "web" | "websecure"));
-        let is_guard =
-            GUARD_NAME_PARTS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&name);
-        if is_guard && !is_off && !is_public && !is_misspelt {
+        // The annotation has no effect, for the reason `why`. Decide whether it closes the Ingress.
+        let is_rejected_by_feature = feature_outcome.is_some();
+        if may_restrict_access(key, value, is_rejected_by_feature) {
             options.is_closed = true;
             options.closes_hosts |= HOST_GUARD_PREFIXES
                 .iter()
-                .any(|start| name.starts_with(start));
+                .any(|start| without_prefix(key).starts_with(start));
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
             // Put this problem first, since only the first few are reported.
             problems.insert(
@@ -165,10 +170,35 @@ pub(super) fn apply(
     problems
 }
 
+fn without_prefix(key: &str) -> &str {
+    key.rsplit('/').next().unwrap_or_default()
+}
+
+/// Whether an annotation that has no effect is a guard, and so must close the Ingress.
+fn may_restrict_access(key: &str, value: &str, is_rejected_by_feature: bool) -> bool {
+    let name = without_prefix(key);
+    let has_guard_name =
+        GUARD_NAME_PARTS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&name);
+    let is_misspelt = key
+        .strip_prefix(NGINX)
+        .is_some_and(|name| MISSPELT.contains(&name));
+    // A guard that is turned off restricts nothing. But an empty allowlist does not count as off,
+    // and neither does a value that a feature has rejected, such as `auth-url: "false"`.
+    let is_off = matches!(value.trim(), "" | "false" | "off")
+        && name != ALLOWLIST
+        && !is_rejected_by_feature;
+    // Traefik's entry points `web` and `websecure` are public, so selecting them restricts nothing.
+    let is_public = name.ends_with("entrypoints")
+        && value
+            .split(',')
+            .all(|entry| matches!(entry.trim(), "web" | "websecure"));
+    has_guard_name && !is_off && !is_public && !is_misspelt
+}
+
 /// Interprets an annotation that selects among Traefik's HTTP and HTTPS ports, and returns whether
 /// it allows only HTTPS. Traefik serves such an Ingress over HTTPS even if it names no certificate,
 /// so the caller forces the redirect. Returns `None` for any other annotation.
-fn traefik_ports(key: &str, value: &str) -> Option<bool> {
+fn traefik_is_tls_only(key: &str, value: &str) -> Option<bool> {
     match key.strip_prefix(TRAEFIK)? {
         "router.entrypoints" => match value.replace(' ', "").as_str() {
             "web,websecure" | "websecure,web" => Some(false),
@@ -200,7 +230,8 @@ fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Pr
     Ok(ignored)
 }
 
-/// Applies the time-outs and the body size of snippets.
+/// Applies the timeouts and the body size of snippets. A snippet can only lengthen the timeout, and
+/// the annotation `proxy-body-size` overrides its body size.
 fn apply_snippet_limits(options: &mut Options, reader: &AnnotationReader<'_>) {
     let snippets = options
         .features
@@ -216,7 +247,7 @@ fn apply_snippet_limits(options: &mut Options, reader: &AnnotationReader<'_>) {
 }
 
 /// Applies one annotation of ingress-nginx. Returns `None` if its name is not supported.
-fn set(
+fn set_option(
     options: &mut Options,
     name: &str,
     value: &str,
@@ -231,6 +262,7 @@ fn set(
             Err("exceeds the namespace's budget for snippets and aliases")
         }
         ALLOWLIST if value.is_empty() => Err("lists no address"),
+        // If both names are set, the allowlist wins.
         "whitelist-source-range" if all.contains_key(&format!("{NGINX}{ALLOWLIST}")) => Ok(()),
         "whitelist-source-range" | ALLOWLIST => {
             ranges(value).map(|parsed| options.allowed = parsed)
@@ -240,21 +272,13 @@ fn set(
         "force-ssl-redirect" => flag().map(|parsed| options.force_ssl_redirect = parsed),
         "enable-access-log" => flag().map(|parsed| options.access_log = parsed),
         "proxy-body-size" => size(value).map(|parsed| options.max_body = parsed),
-        "proxy-read-timeout" | "proxy-send-timeout" => seconds(value).map(|_| {
-            let names = ["proxy-read-timeout", "proxy-send-timeout"].iter();
-            let timeouts = names.map(|name| {
-                all.get(&format!("{NGINX}{name}"))
-                    .and_then(|text| seconds(text).ok())
-            });
-            let longest = timeouts
-                .map(|timeout| timeout.unwrap_or(Options::default().timeout))
-                .max();
-            options.timeout = longest.unwrap_or(options.timeout);
-        }),
+        "proxy-read-timeout" | "proxy-send-timeout" => {
+            seconds(value).map(|_| options.timeout = longer_timeout(all))
+        }
         "backend-protocol" => match value.to_ascii_uppercase().as_str() {
             protocol @ ("HTTP" | "HTTPS" | "GRPC" | "GRPCS") => {
-                (options.is_grpc, options.backend_tls) =
-                    (protocol.starts_with('G'), protocol.ends_with('S'));
+                options.is_grpc = matches!(protocol, "GRPC" | "GRPCS");
+                options.backend_tls = matches!(protocol, "HTTPS" | "GRPCS");
                 Ok(())
             }
             _ => Err("is not HTTP, HTTPS, GRPC or GRPCS"),
@@ -276,14 +300,27 @@ fn set(
             options.buffers_requests = value == "on";
             Ok(())
         }
+        // These two are only validated here. The module `aliases` applies them.
         "server-alias" => aliases::parse(value).map(drop),
         "from-to-www-redirect" => flag().map(drop),
+        // The remaining annotations need no action.
         "proxy-http-version" if value == "1.1" => Ok(()),
         "connection-proxy-header" if value == "keep-alive" => Ok(()),
         _ if NGINX_TUNING.contains(&name) => Ok(()),
         "proxy-ssl-verify" if value == "off" => Ok(()),
         _ => return None,
     })
+}
+
+/// The proxy has one timeout, so it takes the longer of ingress-nginx's two. One that is missing or
+/// invalid counts as the default.
+fn longer_timeout(all: &BTreeMap<String, String>) -> Duration {
+    let timeout = |name: &str| {
+        let text = all.get(&format!("{NGINX}{name}"));
+        let given = text.and_then(|text| seconds(text).ok());
+        given.unwrap_or(Options::default().timeout)
+    };
+    timeout("proxy-read-timeout").max(timeout("proxy-send-timeout"))
 }
 
 fn seconds(value: &str) -> Result<Duration, &'static str> {
@@ -334,6 +371,7 @@ fn cors(all: &BTreeMap<String, String>) -> Cors {
 mod tests {
     use super::*;
 
+    /// Applies one annotation, and returns the options and the reasons of its problems.
     fn parse(key: &str, value: &str) -> (Options, String) {
         let key = if key.contains('/') {
             key.to_owned()
@@ -519,11 +557,10 @@ mod tests {
         let headers = cors(&BTreeMap::new()).headers(&http::Method::GET, &http::HeaderMap::new());
         assert_eq!(headers["access-control-allow-origin"], "*");
         assert!(parse("proxy-request-buffering", "on").0.buffers_requests);
-        let tuned = parse(
+        let (tuned, _) = parse(
             "server-snippet",
             "client_max_body_size 1k; grpc_read_timeout 1h;",
-        )
-        .0;
+        );
         assert_eq!((tuned.max_body, tuned.timeout.as_secs()), (1024, 3600));
         assert_eq!(parse("proxy-body-size", "8M").0.max_body, 8 << 20);
         assert_eq!(parse("proxy-body-size", "0").0.max_body, u64::MAX);
@@ -532,14 +569,9 @@ mod tests {
             parse("proxy-read-timeout", "3600").0.timeout.as_secs(),
             3600
         );
-        let options = parse("backend-protocol", "grpcs").0;
+        let (options, _) = parse("backend-protocol", "grpcs");
         assert!(options.is_grpc && options.backend_tls);
-        assert!(
-            !parse("enable-cors", "true")
-                .0
-                .cors
-                .unwrap()
-                .allow_credentials
-        );
+        let (options, _) = parse("enable-cors", "true");
+        assert!(!options.cors.unwrap().allow_credentials);
     }
 }

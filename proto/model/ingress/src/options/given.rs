@@ -59,7 +59,7 @@ impl<'a> AnnotationReader<'a> {
         for name in names {
             self.read(name, |value| {
                 let is_off = value == "off" || boolean(value) == Some(false);
-                is_off.then_some(()).ok_or(why)
+                if is_off { Ok(()) } else { Err(why) }
             });
         }
     }

@@ -13,17 +13,24 @@ use caravel_gateway::pattern::{
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PathPattern {
     pub text: Box<str>,
-    /// Whether the rule's `pathType` is `Exact`. A canary Ingress applies to this rule only if its
-    /// own rule has the same value.
+    /// Whether the rule's `pathType` is `Exact`. It does not affect matching, but it counts when
+    /// the rule is compared with other rules, such as those of a canary Ingress.
     pub is_exact: bool,
     matcher: Matcher,
-    /// `text` and [`PathPattern::segments`], both with canonical percent-encoding. It is `None` if
-    /// `text` is already canonical.
-    normal: Option<Box<[String; 2]>>,
+    /// This is `None` if `text` is already normalized, which saves memory.
+    normalized: Option<Box<Normalized>>,
+}
+
+/// A pattern with canonical percent-encoding and without repeated slashes.
+#[derive(Debug, PartialEq, Eq)]
+struct Normalized {
+    text: String,
+    segments: String,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Matcher {
+    /// The text has no special characters, so it is compared as a prefix.
     Literal,
     Regex(Box<Search>),
     /// The expression did not compile, so the requests that it might have matched are refused.
@@ -33,10 +40,12 @@ enum Matcher {
 /// Why a request that a rule may match is refused, instead of falling through to a wider rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
+    /// Matching would exceed the CPU budget.
     TooCostly,
     /// The request's path, or another matched value, has a line break. Backends disagree on how `.`
     /// and `$` treat one.
     LineBreak,
+    /// The rule's expression did not compile.
     Closed,
 }
 
@@ -53,41 +62,49 @@ pub(crate) fn looks_like_regex(path: &str) -> bool {
 
 impl PathPattern {
     pub fn new(text: &str, is_exact: bool) -> Result<Self, &'static str> {
-        let matcher = if is_literal(text) {
-            Matcher::Literal
-        } else {
-            // The expression is matched against decoded paths, so decode its percent escapes.
-            let for_decoded = respelled(text, |piece| decoded(piece).into());
-            Matcher::Regex(
-                Search::new(&format!("(?i)^{for_decoded}"))
-                    .map_err(SearchError::message)?
-                    .into(),
-            )
-        };
-        Ok(Self {
-            matcher,
-            ..Self::closed(text, is_exact)
-        })
+        if is_literal(text) {
+            return Ok(Self::with_matcher(text, is_exact, Matcher::Literal));
+        }
+        // The expression is matched against decoded paths, so decode its percent escapes.
+        let expression = respelled(text, |escaped| decoded(escaped).into());
+        let search = Search::new(&format!("(?i)^{expression}")).map_err(SearchError::message)?;
+        let matcher = Matcher::Regex(search.into());
+        Ok(Self::with_matcher(text, is_exact, matcher))
     }
 
+    /// Creates the pattern for an expression that did not compile.
     pub fn closed(text: &str, is_exact: bool) -> Self {
-        let forms = || Box::new([text, segments(text)].map(|text| normal(text).into_owned()));
+        Self::with_matcher(text, is_exact, Matcher::Closed)
+    }
+
+    fn with_matcher(text: &str, is_exact: bool, matcher: Matcher) -> Self {
+        let normal_text = normal(text);
+        let normalized = if normal_text == text {
+            None
+        } else {
+            Some(Box::new(Normalized {
+                text: normal_text.into_owned(),
+                segments: normal(literal_segments(text)).into_owned(),
+            }))
+        };
         Self {
             text: text.into(),
             is_exact,
-            matcher: Matcher::Closed,
-            normal: (normal(text) != text).then(forms),
+            matcher,
+            normalized,
         }
     }
 
-    /// Matches a decoded path, and returns the capture groups, starting with `$0`.
+    /// Matches a decoded path. Returns the capture groups, starting with `$0`, or `None` if the
+    /// path does not match. A literal pattern has no groups.
     pub fn captures<'a>(
         &self,
         path: &'a [u8],
         cpu_budget: &mut CpuBudget,
     ) -> Result<Option<Vec<&'a [u8]>>, Refusal> {
         match &self.matcher {
-            Matcher::Literal => Ok(starts_with(path, &self.text).then(Vec::new)),
+            Matcher::Literal if starts_with(path, &self.text) => Ok(Some(Vec::new())),
+            Matcher::Literal => Ok(None),
             Matcher::Closed if starts_with(path, literal_start(&self.text)) => Err(Refusal::Closed),
             Matcher::Closed => Ok(None),
             Matcher::Regex(_) if path.contains(&b'\n') => Err(Refusal::LineBreak),
@@ -97,28 +114,38 @@ impl PathPattern {
         }
     }
 
-    /// The text with canonical percent-encoding, for comparing it with other rules.
+    /// The normalized text, for comparing it with other rules.
     pub fn normal_text(&self) -> &str {
-        self.normal.as_ref().map_or(&*self.text, |forms| &forms[0])
+        match &self.normalized {
+            Some(normalized) => normalized.text.as_str(),
+            None => &self.text,
+        }
     }
 
-    /// The complete literal path segments at the start of the expression, without a trailing slash:
-    /// `/api` for `/api/v[0-9]+`. In a conflict with another namespace's rule, the expression
-    /// counts as this prefix.
+    /// The normalized `literal_segments` of the expression. In a conflict with another namespace's
+    /// rule, the expression counts as this prefix.
     pub fn segments(&self) -> &str {
-        self.normal
-            .as_ref()
-            .map_or_else(|| segments(&self.text), |forms| &forms[1])
+        match &self.normalized {
+            Some(normalized) => normalized.segments.as_str(),
+            None => literal_segments(&self.text),
+        }
     }
 }
 
-fn segments(text: &str) -> &str {
+/// The complete literal path segments at the start of an expression, without a trailing slash:
+/// `/api` for `/api/v[0-9]+`.
+fn literal_segments(text: &str) -> &str {
     let literal = literal_start(text);
     let rest = &text[literal.len()..];
-    if rest.is_empty() || rest.starts_with("(/") || rest.starts_with("/?") || rest.starts_with('$')
-    {
+    // The literal part ends with a whole segment in `/api`, `/api(/|$)`, `/api/?` and `/api$`.
+    let ends_segment = rest.is_empty()
+        || rest.starts_with("(/")
+        || rest.starts_with("/?")
+        || rest.starts_with('$');
+    if ends_segment {
         literal.trim_end_matches('/')
     } else {
+        // Drop the incomplete last segment, such as `v` in `/api/v[0-9]+`.
         literal.rsplit_once('/').map_or("", |(whole, _)| whole)
     }
 }

@@ -69,11 +69,18 @@ impl Rewrite {
     /// Builds the new target, or returns `None` if it is too long. As in nginx, the request's query
     /// is appended to the template's query, unless the template ends in `?`. `groups` are the
     /// capture groups, and `variables` are the values of the snippet's variables.
+    ///
+    /// ```text
+    /// template     $1    query   result
+    /// /new/$1      a b   q=1     /new/a%20b?q=1
+    /// /new?p=$1    a&b   q=1     /new?p=a%26b&q=1
+    /// /new/$1?     a     q=1     /new/a
+    /// ```
     pub(crate) fn apply(
         &self,
         request: &Variables<'_>,
         groups: &[&[u8]],
-        query: &str,
+        request_query: &str,
         variables: &[String],
     ) -> Option<Rewritten> {
         // A template expects the values of `$0` to `$9`, and then the variables.
@@ -88,15 +95,16 @@ impl Rewrite {
         let in_path = values(ESCAPED_IN_PATH);
         let mut target = self.path.expand(request, &in_path)?;
         let template_query = match &self.query {
-            Some(query) => query.expand(request, &values(ESCAPED_IN_QUERY))?,
+            Some(template) => template.expand(request, &values(ESCAPED_IN_QUERY))?,
             None => String::new(),
         };
-        let kept = (!self.text.ends_with('?')).then_some(query);
-        let queries = [&template_query, kept.unwrap_or_default()]
-            .into_iter()
-            .filter(|part| !part.is_empty());
-        for (separator, query) in ["?", "&"].into_iter().zip(queries) {
-            target.extend([separator, query]);
+        let mut separator = "?";
+        if !template_query.is_empty() {
+            target.extend([separator, template_query.as_str()]);
+            separator = "&";
+        }
+        if !request_query.is_empty() && !self.text.ends_with('?') {
+            target.extend([separator, request_query]);
         }
         if self.is_redirect() {
             return Some(Rewritten::Redirect(target));

@@ -25,6 +25,7 @@ const KNOWN: [&str; 8] = [
     crate::gateways::IN_USE,
 ];
 const MAX_RANGES: usize = 256;
+const MAX_UNKNOWN_REPORTED: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
@@ -67,6 +68,7 @@ fn address(text: &str) -> Result<Option<Vec<IpAddr>>, String> {
     if text.trim() == "auto" {
         return Ok(Some(Vec::new()));
     }
+    // Three items are enough to tell that there are too many.
     let ips: Result<Vec<IpAddr>, _> = items(text).take(3).map(str::parse).collect();
     match ips.as_deref() {
         Ok([_]) => Ok(ips.ok()),
@@ -82,7 +84,10 @@ fn boolean(text: &str) -> Result<bool, String> {
 impl Settings {
     /// The settings, and a message for each annotation that is ignored as malformed or unknown.
     pub fn of(class: &IngressClass) -> (Self, Vec<String>) {
-        let mut reader = Reader(class, Vec::new());
+        let mut reader = Reader {
+            class,
+            warnings: Vec::new(),
+        };
         let settings = Self {
             trusted_proxies: reader.read(TRUSTED_PROXIES, Ranges::parse),
             proxy_protocol: reader.read(PROXY_PROTOCOL, Ranges::parse),
@@ -93,22 +98,28 @@ impl Settings {
         reader.read(crate::class::SERVE_TRAEFIK, boolean);
         let keys = class.metadata.annotations.iter().flat_map(|all| all.keys());
         let own = keys.filter(|key| key.starts_with("ingress.caravel.io/"));
-        let unknown = own.filter(|key| !KNOWN.contains(&key.as_str())).take(8);
-        (reader.1)
+        let unknown = own
+            .filter(|key| !KNOWN.contains(&key.as_str()))
+            .take(MAX_UNKNOWN_REPORTED);
+        reader
+            .warnings
             .extend(unknown.map(|key| format!("annotation {key} is unknown, and is ignored")));
-        (settings, reader.1)
+        (settings, reader.warnings)
     }
 }
 
 /// Reads the annotations of a class, and collects a message for each annotation that is ignored.
-struct Reader<'a>(&'a IngressClass, Vec<String>);
+struct Reader<'a> {
+    class: &'a IngressClass,
+    warnings: Vec<String>,
+}
 
 impl Reader<'_> {
     fn read<T: Default>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> T {
-        let Some(text) = annotation(&self.0.metadata, key) else {
+        let Some(text) = annotation(&self.class.metadata, key) else {
             return T::default();
         };
-        let parsed = if crate::class::is_built_in(self.0) {
+        let parsed = if crate::class::is_built_in(self.class) {
             parse(text)
         } else {
             Err(format!(
@@ -117,7 +128,8 @@ impl Reader<'_> {
             ))
         };
         parsed.unwrap_or_else(|why| {
-            self.1.push(format!("annotation {key} is ignored: {why}"));
+            self.warnings
+                .push(format!("annotation {key} is ignored: {why}"));
             T::default()
         })
     }

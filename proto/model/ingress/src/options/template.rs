@@ -64,7 +64,8 @@ impl Template {
         if text.contains(char::is_control) {
             return Err("has a control character");
         }
-        Self::with_variables(text, &[""; 0])
+        let no_variables: &[&str] = &[];
+        Self::with_variables(text, no_variables)
     }
 
     /// Parses a text that may span several lines, and may use the additional `variables`. When the
@@ -77,6 +78,9 @@ impl Template {
         if text.len() > MAX_TEMPLATE_BYTES || text.matches('$').count() > MAX_VARIABLES {
             return Err("has more than 4,096 bytes or 16 variables");
         }
+        // Each piece after a `$` is a name, followed by literal text. The name is in braces
+        // (`${host}x`), is a single digit (`$1`), or is a run of letters, digits and
+        // underscores (`$host/`).
         let mut pieces = text.split('$');
         let mut parts = Vec::from_iter(pieces.next().map(|first| Part::Text(first.into())));
         for piece in pieces {
@@ -89,6 +93,7 @@ impl Template {
                     piece.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
                 piece.split_at(end.unwrap_or(piece.len()))
             };
+            // An additional variable takes precedence over a built-in one of the same name.
             let position = variables.iter().position(|known| known.as_ref() == name);
             let part = position
                 .map(|position| Part::Capture(CAPTURE_GROUPS + position))
@@ -121,13 +126,14 @@ impl Template {
     }
 
     /// Substitutes the variables, or returns `None` if the result is too long. `captures` holds the
-    /// capture groups of a regular expression, starting with `$0`.
+    /// capture groups of a regular expression, starting with `$0`, and then the values of any
+    /// additional variables.
     pub fn expand(&self, request: &Variables<'_>, captures: &[String]) -> Option<String> {
         let (head, mut text) = (request.head, String::new());
         let query = head.uri.query().unwrap_or_default();
         for part in &self.0 {
             let value: Cow<'_, str> = match part {
-                Part::Text(text) => (&**text).into(),
+                Part::Text(literal) => (&**literal).into(),
                 Part::Capture(number) => captures.get(*number).map_or("", String::as_str).into(),
                 Part::Host => request.host.into(),
                 Part::HostAndPort => request.authority.into(),
@@ -159,6 +165,7 @@ impl Template {
     }
 }
 
+/// Looks up a built-in nginx variable, or a capture group if `name` is a number.
 fn variable(name: &str) -> Option<Part> {
     Some(match name {
         "host" | "server_name" => Part::Host,

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
+use super::left_out::Entries;
 use super::{ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port};
 use crate::options::Options;
 use crate::options::aliases::Alias;
@@ -39,7 +40,7 @@ impl<'a> Compiler<'a> {
     pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
         let options = self.rules.options.clone();
         let features = options.features.as_ref();
-        let responds = options.redirect().is_some()
+        let responds_without_backend = options.redirect().is_some()
             || options.guarding_snippet().is_some()
             || features.is_some_and(|enabled| {
                 enabled.app_root.is_some()
@@ -48,17 +49,17 @@ impl<'a> Compiler<'a> {
         let has_restrictive_snippet = options
             .server_snippet()
             .is_some_and(|snippet| snippet.restricts);
-        if options.canary().is_some() || !(responds || has_restrictive_snippet) {
+        if options.canary().is_some() || !(responds_without_backend || has_restrictive_snippet) {
             return;
         }
-        let host = |rule: &'a IngressRule| rule.host.as_deref().filter(|host| *host != ANY);
+        let host_of = |rule: &'a IngressRule| rule.host.as_deref().filter(|host| *host != ANY);
         let with_paths = BTreeSet::from_iter(
             rules
                 .iter()
                 .filter(|rule| rule.http.is_some())
-                .filter_map(host),
+                .filter_map(host_of),
         );
-        for name in BTreeSet::from_iter(rules.iter().filter_map(host)) {
+        for name in BTreeSet::from_iter(rules.iter().filter_map(host_of)) {
             let has_paths = with_paths.contains(name);
             if has_restrictive_snippet || !has_paths {
                 self.add_without_service(name, Kind::Unmatched { has_paths });
@@ -96,46 +97,51 @@ impl<'a> Compiler<'a> {
         served: Option<usize>,
     ) {
         // `guards_hosts` means that the restriction covers whole hosts, and not only the listed
-        // paths.
+        // paths. A canary routes nothing by itself, so it has no requests to refuse.
         let has_guard =
             (options.is_guarded() || options.guards_hosts()) && options.canary().is_none();
-        let Some(spec) = ingress.spec.as_ref().filter(|_| has_guard) else {
+        if !has_guard {
+            return;
+        }
+        let Some(spec) = &ingress.spec else {
             return;
         };
-        // The arguments of `entries.add` are a host, the path prefix to refuse, and a path length.
-        // A served rule takes precedence over the entry if its path is longer than that. So the
-        // length 0 refuses only what a default backend would have received, and `usize::MAX`
-        // refuses the whole host.
         let mut entries = std::mem::take(&mut self.left_out);
         let rules = spec.rules.as_deref().unwrap_or_default();
         let default = spec.default_backend.as_ref();
         // A default backend that is not a Service is never served.
-        let is_unsupported = default.is_some_and(|backend| backend.service.is_none());
-        if rules.is_empty() && (is_unsupported || served.is_none()) {
-            entries.add(ANY, "", 0);
+        let has_unsupported_default = default.is_some_and(|backend| backend.service.is_none());
+        if rules.is_empty() && (has_unsupported_default || served.is_none()) {
+            // The Ingress has only a default backend, which is left out.
+            refuse_unmatched(&mut entries, ANY);
         }
         for (number, rule) in rules.iter().enumerate() {
             let host = rule.host.as_deref().unwrap_or(ANY);
-            if served.is_some_and(|served| number < served) {
-                if is_unsupported {
-                    entries.add(host, "", 0);
+            let is_within_budget = served.is_some_and(|served| number < served);
+            if is_within_budget {
+                // The rule's paths are served, so only the default backend can be missing.
+                if has_unsupported_default {
+                    refuse_unmatched(&mut entries, host);
                 }
             } else if options.guards_hosts() {
-                entries.add(host, "", usize::MAX);
+                // The rule is over the budget, and its guard would have covered the whole host.
+                refuse_whole_host(&mut entries, host);
             } else {
+                // The rule is over the budget. Refuse its catch-all, if it has one, and its paths.
                 if default.is_some() || rule.http.is_none() {
-                    entries.add(host, "", 0);
+                    refuse_unmatched(&mut entries, host);
                 }
                 for path in rule.http.iter().flat_map(|http| &http.paths) {
                     entries.add_path(host, path);
                 }
             }
         }
-        if !entries.0.is_empty() {
+        let entries_by_host = entries.0;
+        if !entries_by_host.is_empty() {
             let message = "a rule that is not served has an access rule: requests that it may protect get 403";
             self.report("PathClosed", message.into());
         }
-        for (host, entry) in entries.0 {
+        for (host, entry) in entries_by_host {
             self.rules.items.push(Item {
                 host: host.into(),
                 rank: self.rules.created,
@@ -143,4 +149,17 @@ impl<'a> Compiler<'a> {
             });
         }
     }
+}
+
+/// Refuses the requests to `host` that match no served path. A served rule takes precedence over
+/// an entry with a shorter path length.
+fn refuse_unmatched<'a>(entries: &mut Entries<'a>, host: &'a str) {
+    let (path_prefix, path_length) = ("", 0);
+    entries.add(host, path_prefix, path_length);
+}
+
+/// Refuses every request to `host`, since no served rule has a longer path.
+fn refuse_whole_host<'a>(entries: &mut Entries<'a>, host: &'a str) {
+    let (path_prefix, path_length) = ("", usize::MAX);
+    entries.add(host, path_prefix, path_length);
 }

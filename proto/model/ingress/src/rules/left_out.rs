@@ -44,7 +44,9 @@ impl<'a> Entries<'a> {
         } else {
             text.trim_end_matches('/')
         };
-        self.add(host, path_prefix, decoded(text).len().max(1));
+        // An empty path counts as `/`.
+        let path_length = decoded(text).len().max(1);
+        self.add(host, path_prefix, path_length);
     }
 
     pub fn add(&mut self, host: &'a str, path_prefix: &str, path_length: usize) {
@@ -54,50 +56,41 @@ impl<'a> Entries<'a> {
             .take(MAX_PREFIX_BYTES)
             .copied()
             .collect();
-        let mut entry = (
-            host,
-            LeftOut {
-                host_suffix,
-                path_prefix,
-                path_length,
-            },
-        );
+        let mut entry_host = host;
+        let mut entry = LeftOut {
+            host_suffix,
+            path_prefix,
+            path_length,
+        };
         if self.0.len() == MAX_ENTRIES {
-            entry = self.0.drain(..).fold(entry, merge);
+            // Merge all entries into the new one.
+            for (other_host, other) in self.0.drain(..) {
+                entry.widen_to_cover(&other);
+                if other_host != entry_host {
+                    entry_host = SEVERAL_HOSTS;
+                }
+            }
         }
-        self.0.push(entry);
+        self.0.push((entry_host, entry));
     }
 }
 
-/// Merges two entries into one that covers both, with their common path prefix and host suffix.
-fn merge<'a>(
-    (host, mut one): (&'a str, LeftOut),
-    (other_host, other): (&'a str, LeftOut),
-) -> (&'a str, LeftOut) {
-    let is_same = |(one, other): &(&u8, &u8)| one == other;
-    let common_prefix_len = one
-        .path_prefix
-        .iter()
-        .zip(&other.path_prefix)
-        .take_while(is_same)
-        .count();
-    let common_suffix_len = one
-        .host_suffix
-        .iter()
-        .rev()
-        .zip(other.host_suffix.iter().rev())
-        .take_while(is_same)
-        .count();
-    one.path_prefix.truncate(common_prefix_len);
-    one.host_suffix
-        .drain(..one.host_suffix.len() - common_suffix_len);
-    one.path_length = one.path_length.max(other.path_length);
-    (
-        if host == other_host {
-            host
-        } else {
-            SEVERAL_HOSTS
-        },
-        one,
-    )
+impl LeftOut {
+    /// Keeps only the path prefix and the host suffix that this entry shares with `other`.
+    fn widen_to_cover(&mut self, other: &LeftOut) {
+        let common_prefix = count_equal(self.path_prefix.iter(), other.path_prefix.iter());
+        self.path_prefix.truncate(common_prefix);
+        let common_suffix = count_equal(
+            self.host_suffix.iter().rev(),
+            other.host_suffix.iter().rev(),
+        );
+        let suffix_start = self.host_suffix.len() - common_suffix;
+        self.host_suffix.drain(..suffix_start);
+        self.path_length = self.path_length.max(other.path_length);
+    }
+}
+
+/// How many leading bytes are equal.
+fn count_equal<'a>(a: impl Iterator<Item = &'a u8>, b: impl Iterator<Item = &'a u8>) -> usize {
+    a.zip(b).take_while(|(a, b)| a == b).count()
 }

@@ -3,12 +3,11 @@
 //! header edits.
 //!
 //! The annotations run in nginx's order: the host's `server-snippet`s, the rule's
-//! `configuration-snippet`, `app-root` and redirects, and then `rewrite-target`.
+//! `configuration-snippet`, `app-root` and redirects, and then `rewrite-target`. The two *snippet*
+//! annotations contain nginx configuration.
 //!
-//! A *snippet* is nginx configuration in an annotation, and a *guard* is an annotation that
-//! restricts access. A *target* is a request's path and query. `Variables` is the request, from
-//! which nginx's variables get their values. A backend with the index `NO_SERVICE` has no Service,
-//! so the proxy itself responds to all its requests.
+//! The proxy calls `answer`, `rewrite`, `destination` and `edits` separately. No state is kept
+//! between these calls, so each runs the snippets again, and uses its own part of the `Outcome`.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -26,11 +25,10 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The part of a request's CPU budget that is charged for routing a rewritten path. The work inside
-/// a routing lookup does not count against that budget, so this charge is high enough to limit a
-/// request to a few lookups.
+/// The fixed cost of routing a rewritten path, which is charged to the request's CPU budget. It is
+/// high, so that a request gets only a few lookups.
 const LOOKUP_COST: usize = 80_000;
-const MAX_REQUEST_ID: usize = 256;
+const MAX_REQUEST_ID_BYTES: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The result of running the snippets.
@@ -39,8 +37,8 @@ struct Outcome<'a> {
     flow: Flow,
     /// The rule that serves the request after any rewrite.
     route: Route<'a>,
-    /// The rewritten target, if a snippet has rewritten it.
-    target: Option<String>,
+    /// The new request target (path and query), if a snippet has rewritten it.
+    new_target: Option<String>,
     edits: Edits,
     content_type: Option<HeaderValue>,
 }
@@ -48,25 +46,30 @@ struct Outcome<'a> {
 /// For all these methods, the request's path must be [free of dot
 /// segments](caravel_gateway::path::resolved).
 impl<'a> Route<'a> {
-    /// Whether any annotation applies. If not, the following methods have nothing to do.
+    /// Whether any annotation applies. If not, the other methods here have nothing to do.
     pub fn is_annotated(&self) -> bool {
         let options = &self.backend.options;
         options.features.is_some()
             || options.hsts.is_some()
             || self.has_server_snippets
-            || self.backend.index == NO_SERVICE
+            || !self.has_service()
+    }
+
+    /// Whether there is a Service to forward to. If not, the proxy answers every request itself.
+    fn has_service(&self) -> bool {
+        self.backend.index != NO_SERVICE
     }
 
     /// The proxy's own response, if any. The request must then not reach a backend.
     ///
     /// # Errors
     /// Matching takes too long, an expanded text is too large, or a snippet rewrites the request to
-    /// a path whose rule has different guards.
+    /// a path whose rule restricts access differently.
     pub fn answer(&self, request: &Variables<'_>) -> Result<Option<Response<String>>, Refusal> {
         if self.has_snippets() {
             let mut cpu_budget = CpuBudget::default();
             for target in interpretations(request) {
-                let outcome = self.run(request, &target, &mut cpu_budget)?;
+                let outcome = self.evaluate(request, &target, &mut cpu_budget)?;
                 if let Flow::Respond(status, mut text) = outcome.flow {
                     // Make the URL absolute. Otherwise a browser would take a path such as
                     // `//other.test` for another host.
@@ -77,12 +80,13 @@ impl<'a> Route<'a> {
                 }
             }
         }
-        let not_found =
-            (self.backend.index == NO_SERVICE).then_some((StatusCode::NOT_FOUND, String::new()));
-        self.redirect(request)?
-            .or(not_found)
-            .map(|(status, url)| response(status, url, None))
-            .transpose()
+        if let Some((status, url)) = self.redirect(request)? {
+            return response(status, url, None).map(Some);
+        }
+        if !self.has_service() {
+            return response(StatusCode::NOT_FOUND, String::new(), None).map(Some);
+        }
+        Ok(None)
     }
 
     /// The status and the URL, if an annotation other than a snippet redirects the request.
@@ -106,19 +110,20 @@ impl<'a> Route<'a> {
             return Ok(None);
         };
         let path = decoded(request.head.uri.path());
-        if let Some(root) = features.app_root.as_ref().filter(|_| *path == *b"/") {
+        let is_root_path = *path == *b"/";
+        if is_root_path && let Some(root) = &features.app_root {
             return Ok(Some((
                 StatusCode::FOUND,
                 format!("{scheme}://{}{root}", request.authority),
             )));
         }
         if let Some(redirect) = &features.redirect {
-            let url = redirect
-                .url
-                .expand(request, &escaped_in_path(&self.groups(&path)?));
+            let captures = escaped_in_path(&self.capture_groups(&path)?);
+            let url = redirect.url.expand(request, &captures);
             return Ok(Some((redirect.status, url.ok_or(Refusal::TooCostly)?)));
         }
-        if self.backend.index == NO_SERVICE
+        // A `rewrite-target` that is a URL redirects even on a host that has no paths.
+        if !self.has_service()
             && let Some(Rewritten::Redirect(url)) =
                 self.rewrite_target(request, request.target())?
         {
@@ -135,27 +140,30 @@ impl<'a> Route<'a> {
         if !self.has_snippets() {
             return self.rewrite_target(request, request.target());
         }
-        let Outcome {
-            flow,
-            route,
-            target,
-            ..
-        } = self.run(request, request.target(), &mut CpuBudget::default())?;
-        let further = match flow {
-            Flow::Break => None,
-            _ => route.rewrite_target(request, target.as_deref().unwrap_or(request.target()))?,
-        };
-        Ok(further.or(target.map(|target| Rewritten::Target(target, None))))
+        let outcome = self.evaluate(request, request.target(), &mut CpuBudget::default())?;
+        // nginx's `break` stops all rewriting, including `rewrite-target`.
+        if !matches!(outcome.flow, Flow::Break) {
+            let target = outcome.new_target.as_deref().unwrap_or(request.target());
+            if let Some(rewritten) = outcome.route.rewrite_target(request, target)? {
+                return Ok(Some(rewritten));
+            }
+        }
+        let forwarded_prefix = None;
+        Ok(outcome
+            .new_target
+            .map(|target| Rewritten::Target(target, forwarded_prefix)))
     }
 
     /// The rule's backend. If a snippet rewrites the request, this is the backend of the new path.
     pub fn destination(&self, request: &Variables<'_>) -> &'a Backend {
-        let outcome = self
-            .has_snippets()
-            .then(|| self.run(request, request.target(), &mut CpuBudget::default()));
-        outcome
-            .and_then(Result::ok)
-            .map_or(self.backend, |outcome| outcome.route.backend)
+        if !self.has_snippets() {
+            return self.backend;
+        }
+        match self.evaluate(request, request.target(), &mut CpuBudget::default()) {
+            Ok(outcome) => outcome.route.backend,
+            // `answer` reports this error.
+            Err(_) => self.backend,
+        }
     }
 
     /// The header edits for the request and its response.
@@ -166,13 +174,15 @@ impl<'a> Route<'a> {
         let options = &self.backend.options;
         let mut edits = Edits::default();
         if self.has_snippets() || !options.headers().is_empty() {
-            let outcome = self.run(request, request.target(), &mut CpuBudget::default())?;
+            let outcome = self.evaluate(request, request.target(), &mut CpuBudget::default())?;
             edits = outcome.edits;
             if matches!(outcome.flow, Flow::Respond(..)) || self.redirect(request)?.is_some() {
                 edits.keep_for_own_response();
             }
         }
-        if let Some(policy) = options.hsts.as_ref().filter(|_| request.is_tls) {
+        if request.is_tls
+            && let Some(policy) = &options.hsts
+        {
             edits.prepend(Edit::Set(header::STRICT_TRANSPORT_SECURITY, policy.clone()));
         }
         Ok(edits)
@@ -181,7 +191,7 @@ impl<'a> Route<'a> {
     /// The backend from the annotation `default-backend`, which is used when the rule's Service has
     /// no endpoints.
     pub fn fallback(&self) -> Option<&'a Backend> {
-        // That backend is stored last, and is recognized by `Port::First`.
+        // That backend is stored last. The annotation names no port, so it has `Port::First`.
         self.rules
             .backends
             .last()
@@ -189,7 +199,7 @@ impl<'a> Route<'a> {
     }
 
     /// The capture groups of the rule's regular expression in `path`. A literal rule has none.
-    fn groups<'p>(&self, path: &'p [u8]) -> Result<Vec<&'p [u8]>, Refusal> {
+    fn capture_groups<'p>(&self, path: &'p [u8]) -> Result<Vec<&'p [u8]>, Refusal> {
         match &self.item.kind {
             Kind::Pattern(pattern, _) => Ok(pattern
                 .captures(path, &mut CpuBudget::default())?
@@ -198,78 +208,89 @@ impl<'a> Route<'a> {
         }
     }
 
+    /// Applies the annotation `rewrite-target` to `target`, a path with its query.
     fn rewrite_target(
         &self,
         request: &Variables<'_>,
         target: &str,
     ) -> Result<Option<Rewritten>, Refusal> {
         let features = self.backend.options.features.as_ref();
-        let rewrite = match (
-            features.and_then(|enabled| enabled.rewrite.as_ref()),
-            &self.item.kind,
-        ) {
-            (Some(rewrite), Kind::Pattern(pattern, _)) if rewrite.text != pattern.text => rewrite,
-            // `Unmatched` catches the requests that no other rule of the host matches.
-            (Some(rewrite), Kind::Unmatched { .. }) => rewrite,
-            _ => return Ok(None),
+        let Some(annotation) = features.and_then(|enabled| enabled.rewrite.as_ref()) else {
+            return Ok(None);
         };
+        let applies = match &self.item.kind {
+            // A path is not rewritten if `rewrite-target` equals it.
+            Kind::Pattern(pattern, _) => annotation.text != pattern.text,
+            // `Unmatched` catches the requests that no other rule of the host matches.
+            Kind::Unmatched { .. } => true,
+            _ => false,
+        };
+        if !applies {
+            return Ok(None);
+        }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        rewrite
-            .apply(request, &self.groups(&decoded(path))?, query, &[])
-            .map(Some)
-            .ok_or(Refusal::TooCostly)
+        let decoded_path = decoded(path);
+        let captures = self.capture_groups(&decoded_path)?;
+        match annotation.apply(request, &captures, query, &[]) {
+            Some(rewritten) => Ok(Some(rewritten)),
+            None => Err(Refusal::TooCostly),
+        }
     }
 
     fn has_snippets(&self) -> bool {
-        self.has_server_snippets || self.snippet().is_some()
+        self.has_server_snippets || self.rule_snippet().is_some()
     }
 
-    fn snippet(&self) -> Option<&'a Snippet> {
-        let features = self.backend.options.features.as_ref()?;
-        features
-            .snippet
-            .as_deref()
-            .filter(|_| !matches!(self.item.kind, Kind::Alias(_)))
+    /// The rule's `configuration-snippet`.
+    fn rule_snippet(&self) -> Option<&'a Snippet> {
+        if matches!(self.item.kind, Kind::Alias(_)) {
+            return None;
+        }
+        self.backend.options.features.as_ref()?.snippet.as_deref()
     }
 
     /// Runs the snippets and the header annotations for `target`.
-    fn run(
+    fn evaluate(
         &self,
         request: &Variables<'_>,
         target: &str,
         cpu_budget: &mut CpuBudget,
     ) -> Result<Outcome<'a>, Refusal> {
         let mut server_snippets = Vec::new();
-        for host in self.hosts().filter(|_| self.has_server_snippets) {
-            server_snippets.extend(
-                self.table
-                    .server_snippets(&self.backend.ingress.namespace, host)?,
-            );
+        if self.has_server_snippets {
+            let namespace = &self.backend.ingress.namespace;
+            for host in self.hosts() {
+                server_snippets.extend(self.table.server_snippets(namespace, host)?);
+            }
         }
         let uses_id = server_snippets
             .iter()
             .copied()
-            .chain(self.snippet())
+            .chain(self.rule_snippet())
             .any(|snippet| snippet.uses_request_id);
         let id = uses_id.then(|| request_id(request));
         let mut run = Run::new(
             request,
             target,
-            self.values(request.host, id.clone().unwrap_or_default()),
+            self.rule_variables(request.host, id.clone().unwrap_or_default()),
             cpu_budget,
         );
         let (mut flow, route) = self.run_snippets(&server_snippets, request.host, &mut run)?;
+        // As in nginx, a `deny` takes effect only if no snippet has responded.
         if run.is_denied && !matches!(flow, Flow::Respond(..)) {
             flow = Flow::Respond(StatusCode::FORBIDDEN, String::new());
         }
         run.headers(route.backend.options.headers())?;
-        if let Some(Ok(id)) = id.map(HeaderValue::try_from) {
-            run.edits.prepend(Edit::Request(REQUEST_ID.clone(), id));
+        // The backend gets the request ID that the snippets have used.
+        if let Some(id) = id
+            && let Ok(value) = HeaderValue::try_from(id)
+        {
+            run.edits.prepend(Edit::Request(REQUEST_ID.clone(), value));
         }
         Ok(Outcome {
             flow,
             route,
-            target: run.target,
+            new_target: run.target,
             edits: run.edits,
             content_type: run.content_type,
         })
@@ -277,87 +298,115 @@ impl<'a> Route<'a> {
 
     /// Runs the host's snippets, and then the rule's snippet. After each rewrite, the new path is
     /// routed again, and the snippet of its rule runs. Returns how the snippets ended, and the last
-    /// rule.
+    /// rule. For a request for `/old/a`, the loop takes two rounds:
+    ///
+    /// ```text
+    /// round 1: the snippet of the rule /old rewrites the target to /new/a
+    /// round 2: /new/a is routed to the rule /new, whose snippet leaves the target as it is
+    /// ```
     fn run_snippets(
         &self,
         server_snippets: &[&Snippet],
         host: &str,
         run: &mut Run<'_>,
     ) -> Result<(Flow, Self), Refusal> {
-        let mut is_denied = false;
+        let mut is_denied_by_host = false;
         for snippet in server_snippets {
-            if let response @ Flow::Respond(..) = run.server_snippet(snippet, self.path())? {
-                return Ok((response, *self));
+            let flow = run.server_snippet(snippet, self.path())?;
+            if matches!(flow, Flow::Respond(..)) {
+                return Ok((flow, *self));
             }
-            is_denied |= run.is_denied;
+            is_denied_by_host |= run.is_denied;
         }
-        let inherited = run.edits.clone();
+        let host_edits = run.edits.clone();
         for _ in 0..MAX_REROUTES {
-            let before = run.target.clone();
-            let route = if before.is_some() {
+            // `run.target` is `None` until a snippet rewrites the request.
+            let target_before = run.target.clone();
+            let route = if target_before.is_some() {
                 self.reroute(host, run)?
             } else {
                 *self
             };
-            run.is_denied = is_denied;
-            let flow = route
-                .snippet()
-                .map_or(Ok(Flow::Continue), |snippet| run.rule_snippet(snippet))?;
-            if run.target == before || matches!(flow, Flow::Break | Flow::Respond(..)) {
+            // Forget a `deny` of the previous rule, but keep one of the host.
+            run.is_denied = is_denied_by_host;
+            let flow = match route.rule_snippet() {
+                Some(snippet) => run.rule_snippet(snippet)?,
+                None => Flow::Continue,
+            };
+            if run.target == target_before || matches!(flow, Flow::Break | Flow::Respond(..)) {
                 return Ok((flow, route));
             }
             // The path was rewritten. Drop the header edits of the previous rule, and run the
             // `location` blocks of the host's snippets for the new path.
-            run.edits.clone_from(&inherited);
+            run.edits.clone_from(&host_edits);
+            // No rule has matched the new path yet.
+            let rule_path = "";
             for snippet in server_snippets {
-                if let Some(response @ Flow::Respond(..)) = run.locations(snippet, "")? {
-                    return Ok((response, route));
+                if let Some(location_flow) = run.locations(snippet, rule_path)?
+                    && matches!(location_flow, Flow::Respond(..))
+                {
+                    return Ok((location_flow, route));
                 }
             }
         }
+        // The rewrites form a loop, or too long a chain.
         Ok((
             Flow::Respond(StatusCode::INTERNAL_SERVER_ERROR, String::new()),
             *self,
         ))
     }
 
-    /// Routes a rewritten path. The caller enforces only the original rule's guards, limits and
-    /// protocol, so the new rule is refused if it differs in those settings.
+    /// Routes a rewritten path, and refuses it unless its rule is compatible with this one.
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
-        let is_compatible = |other: &Self| {
-            let options = &other.backend.options;
-            let has_limits = options
-                .features
-                .as_ref()
-                .is_some_and(|features| features.limits.is_some())
-                || options.max_body < self.backend.options.max_body;
-            other.refusal.is_none()
-                && options.backend_tls == self.backend.options.backend_tls
-                && options.is_grpc == self.backend.options.is_grpc
-                && (!has_limits || other.backend.ingress == self.backend.ingress)
-                && other.backend.ingress.namespace == self.backend.ingress.namespace
-                && (!options.is_guarded() || options.has_guards_of(&self.backend.options))
-        };
-        let path = normal(run.url().0).into_owned();
+        let (new_path, _query) = run.url();
+        let path = normal(new_path).into_owned();
         // The rules for the other ways in which a backend might interpret the path must be
         // compatible too.
-        let others = other_readings(&path);
-        run.spend(LOOKUP_COST * (1 + others.len()))?;
-        let are_compatible = others
+        let other_paths = other_readings(&path);
+        run.spend(LOOKUP_COST * (1 + other_paths.len()))?;
+        let are_others_compatible = other_paths
             .iter()
-            .filter_map(|other| self.table.find(host, other))
-            .all(|other| is_compatible(&other));
-        let route = self.table.find(host, &path);
-        route
-            .filter(|route| {
-                are_compatible && is_compatible(route) && route.backend.index != NO_SERVICE
-            })
-            .ok_or(Refusal::Closed)
+            .filter_map(|other_path| self.table.find(host, other_path))
+            .all(|other| self.is_compatible_with(&other));
+        let Some(route) = self.table.find(host, &path) else {
+            return Err(Refusal::Closed);
+        };
+        if are_others_compatible && self.is_compatible_with(&route) && route.has_service() {
+            Ok(route)
+        } else {
+            Err(Refusal::Closed)
+        }
+    }
+
+    /// Whether a request that matched this rule may be rewritten to the rule `other`. The proxy
+    /// enforces only this rule's protocol, limits and access restrictions, so `other` must not need
+    /// different ones.
+    fn is_compatible_with(&self, other: &Self) -> bool {
+        let ours = &self.backend.options;
+        let theirs = &other.backend.options;
+        if other.refusal.is_some()
+            || other.backend.ingress.namespace != self.backend.ingress.namespace
+        {
+            return false;
+        }
+        if theirs.backend_tls != ours.backend_tls || theirs.is_grpc != ours.is_grpc {
+            return false;
+        }
+        let has_rate_limit = theirs
+            .features
+            .as_ref()
+            .is_some_and(|features| features.limits.is_some());
+        let has_own_limits = has_rate_limit || theirs.max_body < ours.max_body;
+        if has_own_limits && other.backend.ingress != self.backend.ingress {
+            return false;
+        }
+        // A guard is an annotation that restricts access.
+        !theirs.is_guarded() || theirs.has_guards_of(ours)
     }
 
     /// The values of the built-in variables of snippets, such as `$namespace`, in the order of
-    /// `RULE_VARIABLES`. `id` is the request ID, which two of the variables hold.
-    fn values(&self, host: &str, id: String) -> Values {
+    /// `RULE_VARIABLES`. `id` is the request ID, for both `$req_id` and `$request_id`.
+    fn rule_variables(&self, host: &str, id: String) -> Values {
         let is_exact = !self.ingress_host.is_empty() && !self.ingress_host.starts_with('*');
         let server_name = if is_exact { self.ingress_host } else { host };
         let Backend {
@@ -386,14 +435,15 @@ impl<'a> Route<'a> {
 /// The request's target, followed by the other ways in which a backend might interpret its path.
 /// Snippets run for each interpretation, so that an odd spelling of the path cannot bypass them.
 fn interpretations(request: &Variables<'_>) -> Vec<String> {
-    let sent = request.head.uri.path();
-    let query = request.target().get(sent.len()..).unwrap_or_default();
-    let form = normal(sent);
-    let mut paths = vec![sent.to_owned(), form.to_string()];
+    let sent_path = request.head.uri.path();
+    // The query includes its `?`.
+    let query = request.target().get(sent_path.len()..).unwrap_or_default();
+    let normal_path = normal(sent_path);
+    let mut paths = vec![sent_path.to_owned(), normal_path.to_string()];
     paths.dedup();
     paths
         .into_iter()
-        .chain(other_readings(&form))
+        .chain(other_readings(&normal_path))
         .map(|path| path + query)
         .collect()
 }
@@ -403,14 +453,14 @@ fn request_id(request: &Variables<'_>) -> String {
     let random = || RandomState::new().hash_one(0);
     let given = request
         .header(&REQUEST_ID)
-        .filter(|id| (1..=MAX_REQUEST_ID).contains(&id.len()));
-    given.map_or_else(
-        || format!("{:016x}{:016x}", random(), random()),
-        String::from,
-    )
+        .filter(|id| (1..=MAX_REQUEST_ID_BYTES).contains(&id.len()));
+    match given {
+        Some(id) => String::from(id),
+        None => format!("{:016x}{:016x}", random(), random()),
+    }
 }
 
-/// `text` is the URL of a redirect, or else the body.
+/// Builds the proxy's own response. `text` is the URL of a redirect, or else the body.
 fn response(
     status: StatusCode,
     text: String,

@@ -28,7 +28,7 @@ pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) 
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
-/// Checks pairs of a URL and its result: the Service, `404`, or the reason for a refusal, such as
+/// Asserts the result for each URL: the Service, `404`, or the reason for a refusal, such as
 /// `Closed` for a 403, `LineBreak` for a path with a line break, or `TooCostly` for a match that
 /// takes too much work.
 pub(super) fn check(table: &Table, cases: &[(&str, &str)]) {
@@ -89,6 +89,7 @@ fn expressions_that_differ_by_a_last_slash_conflict_only_if_one_gets_no_requests
         ("/v[0-9]", "/v[0-9]/", "", "old", "new", false),
         ("a/v1", "a/v1/", "", "old", "new", false),
         ("a/v[0-9]", "a/v[0-9]/", GUARD, "old", "new", false),
+        // The guarded path also takes `/v1/`, so the older path gets no requests.
         ("a/v[0-9]/", "a/v[0-9]", GUARD, "new", "new", true),
         ("a/v[0-9]/", "a/v[0-9]/", "", "404", "old", true),
     ];
@@ -183,7 +184,7 @@ fn a_regex_path_competes_with_other_namespaces_only_by_its_literal_prefix() {
 #[test]
 fn targets_are_rewritten_as_by_nginx() {
     // Columns: the rule's path, `rewrite-target`, the request's target, and the result.
-    for (path, target, sent, expected) in [
+    for (path, rewrite_target, sent, expected) in [
         ("/app(/|$)(.*)", "/$2", "/App/a/b?c=d", "/a/b?c=d"),
         ("/app(/|$)(.*)", "/$2", "/app", "/"),
         (
@@ -193,6 +194,7 @@ fn targets_are_rewritten_as_by_nginx() {
             "/a%20b%3F%2525%C3%A9",
         ),
         ("/app/(.*)", "/x?p=$1", "/app/a&b?c", "/x?p=a%26b&c"),
+        // A final `?` drops the request's query.
         ("/app/(.*)", "/$1?", "/app/a?c", "/a"),
         ("/app", "/", "/app/a", "/"),
         ("/", "/", "/a", "unchanged"),
@@ -203,7 +205,7 @@ fn targets_are_rewritten_as_by_nginx() {
             "to https://b.test/a?c",
         ),
     ] {
-        let annotation = format!("rewrite-target={target}");
+        let annotation = format!("rewrite-target={rewrite_target}");
         let table = Table::build(&[ingress(
             "n/1",
             &[&annotation],
@@ -216,7 +218,7 @@ fn targets_are_rewritten_as_by_nginx() {
             Some(Rewritten::Redirect(url)) => format!("to {url}"),
             None => "unchanged".into(),
         };
-        assert_eq!(found, expected, "{path} {target} {sent}");
+        assert_eq!(found, expected, "{path} {rewrite_target} {sent}");
     }
 }
 
@@ -233,6 +235,7 @@ fn a_redirected_request_reaches_no_backend() {
         (ROOT, "/pub/a", "served"),
         (&[REGEX, MOVED], "/pub?a", "301 https://b.test/pub?a"),
         (&[REGEX, MOVED, "permanent-redirect-code=308"], "/pub", "308 https://b.test/pub"),
+        // 200 is not a redirect status, so the default applies.
         (&[REGEX, MOVED, "permanent-redirect-code=200"], "/pub", "301 https://b.test/pub"),
         (&[REGEX, MOVED, "temporal-redirect=/new/$2"], "/pub/a%0db", "302 /new/a%0Db"),
     ];
@@ -254,12 +257,13 @@ fn a_canary_needs_a_main_ingress_in_the_same_namespace_and_no_different_guard() 
         let rules = |service| urls.each_ref().map(|url| (&**url, service));
         // Columns: the canary's name, the guards of the main Ingress and of the canary, and why the
         // canary is ignored, if it is.
-        for (name, main_guard, canary_guard, expected) in [
+        for (name, main_guard, canary_guard, why_ignored) in [
             ("n/1", GUARD, "", ""),
             ("n/1", GUARD, GUARD, ""),
             ("n/1", "", GUARD, "access rules differ"),
             ("m/3", "", "", "no other Ingress"),
         ] {
+            // The main Ingress has only the first two paths, so `/alone` is the canary's only.
             let main = ingress("n/2", &[REGEX, main_guard], &rules("main")[..2]);
             let table = Table::build(&[
                 main,
@@ -273,8 +277,8 @@ fn a_canary_needs_a_main_ingress_in_the_same_namespace_and_no_different_guard() 
                 let canary = table.canary(&table.find("a", path).unwrap());
                 assert_eq!(
                     canary.is_some(),
-                    expected.is_empty(),
-                    "{host}{path}: {expected}"
+                    why_ignored.is_empty(),
+                    "{host}{path}: {why_ignored}"
                 );
             }
             let problems = problems(&table, name);
@@ -284,13 +288,12 @@ fn a_canary_needs_a_main_ingress_in_the_same_namespace_and_no_different_guard() 
                 continue;
             }
             assert!(
-                problems.contains(expected) && problems.contains("/alone gets no requests"),
+                problems.contains(why_ignored) && problems.contains("/alone gets no requests"),
                 "{problems}"
             );
-            assert!(
-                !expected.is_empty() || problems.lines().count() == 1,
-                "{problems}"
-            );
+            if why_ignored.is_empty() {
+                assert_eq!(problems.lines().count(), 1, "{problems}");
+            }
         }
     }
 }

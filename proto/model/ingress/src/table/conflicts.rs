@@ -1,11 +1,9 @@
 //! Reports the rules of an Ingress that are not served because they conflict with other rules, and
 //! finds the Ingresses whose conflicts a change may affect.
 //!
-//! The `Table` is the routing table of all Ingresses, and `Rules` is one compiled Ingress. An
-//! *item* is one part of an Ingress on one host, such as a path. Items that want the same host or
-//! path compete in one *slot* of the table's index, where each is a *claimant*. The claimant with
-//! the lowest *rank*, which is the earliest, wins. A *hostless* rule has the host `ANY`. A *guard*
-//! is an annotation that restricts access.
+//! An Ingress is compiled into [`Rules`], with one [`Item`] for each host, path and so on. Items
+//! that want the same host or path share a [`Slot`] in the table's index. The earliest of them
+//! normally wins.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -25,29 +23,38 @@ impl Table {
         };
         let mut namespaces_by_host = HashMap::new();
         let conflicts = rules.items.iter().filter_map(|item| {
-            let namespaces = namespaces_by_host.entry(&item.host).or_insert_with(|| {
-                let owner = self.owner(&item.host);
-                owner
-                    .map(|owner| self.served_namespaces(owner))
-                    .unwrap_or_default()
-            });
-            self.conflict(rules, item, namespaces)
+            let served = namespaces_by_host
+                .entry(&item.host)
+                .or_insert_with(|| self.namespaces_served_on(&item.host));
+            self.conflict(rules, item, served)
         });
-        // A host is closed, and responds with 403, if another Ingress has a guard for the whole
-        // host that the proxy cannot enforce.
-        let all = self
-            .closed_hosts(rules)
+        self.closed_hosts(rules)
             .chain(self.host_problems(rules))
-            .chain(rules.problems.iter().cloned());
-        all.chain(conflicts).take(MAX_PROBLEMS).collect()
+            .chain(rules.problems.iter().cloned())
+            .chain(conflicts)
+            .take(MAX_PROBLEMS)
+            .collect()
     }
 
-    /// Returns the problem of `item` if it loses to another item. `namespaces` lists the namespaces
+    /// The namespace that owns `host`, followed by those with which it shares the host.
+    fn namespaces_served_on(&self, host: &str) -> Vec<&str> {
+        match self.owner(host) {
+            Some(owner) => self.served_namespaces(owner),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the problem of `item` if it loses to another item. `served` lists the namespaces
     /// whose rules are served on the item's host.
-    fn conflict(&self, rules: &Rules, item: &Item, namespaces: &[&str]) -> Option<Problem> {
-        let (namespace, host) = (rules.name.namespace.as_str(), &*item.host);
-        let may_use_host = host == ANY || namespaces.contains(&namespace);
-        if item.kind == Kind::Host && !may_use_host {
+    fn conflict(&self, rules: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
+        let namespace = rules.name.namespace.as_str();
+        let host = &*item.host;
+        let may_use_host = host == ANY || served.contains(&namespace);
+        if !may_use_host {
+            // The conflict is reported once for the host, and not for each of its paths.
+            if item.kind != Kind::Host {
+                return None;
+            }
             return Some(Problem {
                 reason: Problem::HOST_CONFLICT,
                 message: format!(
@@ -55,38 +62,33 @@ impl Table {
                 ),
             });
         }
-        if may_use_host && matches!(item.kind, Kind::Canary(_)) {
+        if matches!(item.kind, Kind::Canary(_)) {
             return self.canary_problem(rules, item);
         }
-        let path = item.path().filter(|_| may_use_host)?;
-        // A hostless path can also be blocked by another namespace's earlier prefix of that path.
+        self.path_conflict(rules, item, served)
+    }
+
+    /// Returns the problem of `item` if it is a path that another rule competes for.
+    fn path_conflict(&self, rules: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
+        let namespace = rules.name.namespace.as_str();
+        let host = &*item.host;
+        let path = item.path()?;
         let winner = if host == ANY {
+            // A path without a host can also lose to another namespace's earlier prefix of it.
             self.winner(item.slot(namespace), &self.prefixes(path))
         } else {
-            let mut namespaces = namespaces.iter();
-            namespaces.find_map(|served| self.index.first(item.slot(served)))
+            // The first of the host's namespaces that has the path wins.
+            served
+                .iter()
+                .find_map(|other| self.index.first(item.slot(other)))
         };
         let why = match winner {
-            Some(winner) if std::ptr::eq(winner.item, item) => return None,
-            Some(winner)
-                if winner.namespace() == namespace && are_distinct(winner, rules, item) =>
-            {
-                return None;
-            }
-            Some(winner)
-                if winner.namespace() == namespace
-                    && rules.options.is_guarded()
-                    && !winner.rules.options.is_guarded() =>
-            {
-                "is also in an older Ingress without access rules, which no longer serves it"
-            }
-            Some(_) => "is not served: an older rule has it",
+            Some(winner) => describe_conflict(winner, rules, item)?,
             None => "is not served: another namespace had a prefix of it first",
         };
-        let path = item.kind.text();
         Some(Problem {
             reason: Problem::PATH_CONFLICT,
-            message: format!("path {host}{path} {why}"),
+            message: format!("path {host}{} {why}", item.kind.text()),
         })
     }
 
@@ -94,77 +96,131 @@ impl Table {
     /// removed from it.
     pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
         let namespace = &rules.name.namespace;
-        let mut slots = HashSet::new();
-        // A guard can turn off the TLS passthrough of another Ingress on the same host.
+        // An access restriction (a guard) can close a whole host, or turn off the TLS passthrough
+        // of another Ingress on that host.
         let may_end_passthrough = self.passthrough_ingress_count > 0 && rules.has_guards();
-        // For each path, the best claimant from another Ingress, which may win or lose the path.
+        let affects_whole_hosts = rules.options.closes_hosts || may_end_passthrough;
+        // Every Ingress in these slots is affected.
+        let mut slots: HashSet<Key> = HashSet::new();
+        // For each path, the earliest rule of another Ingress, which may win or lose the path.
         let mut next_in_line = Vec::new();
         for item in &rules.items {
-            slots.extend(self.contested(namespace, item));
-            // `Slot::Routed` lists all of the namespace's Ingresses that have routes on the host.
-            if rules.options.closes_hosts || may_end_passthrough {
-                slots.insert(Slot::Routed(Scope::in_namespace(namespace, &item.host)).into());
+            if item.kind == Kind::Host {
+                slots.extend(self.slot_affected_by_host(namespace, item));
+            } else if let Some(path) = item.path() {
+                if *item.host == *ANY {
+                    slots.insert(self.slot_affected_by_hostless_path(namespace, item, path));
+                }
+                let mut rivals = self.index.all(item.slot(namespace));
+                next_in_line.extend(rivals.find(|rival| rival.rules.name != rules.name));
             }
-            if self.canary_ingress_count > 0 {
-                let scope = Scope::in_namespace(namespace, &item.host);
-                slots.extend(
-                    item.kind
-                        .rule()
-                        .map(|rule| Key::from(Slot::Canary(scope, rule))),
-                );
+            let scope = Scope::in_namespace(namespace, &item.host);
+            if affects_whole_hosts {
+                // This slot lists all of the namespace's Ingresses that have routes on the host.
+                slots.insert(Slot::Routed(scope).into());
             }
-            if item.path().is_some() {
-                let mut others = self.index.all(item.slot(namespace));
-                next_in_line.extend(others.find(|other| other.rules.name != rules.name));
+            // A canary works only while its main rule exists, and while it is the oldest canary.
+            if self.canary_ingress_count > 0
+                && let Some(rule) = item.kind.rule()
+            {
+                slots.insert(Slot::Canary(scope, rule).into());
             }
         }
-        let all = slots.into_iter().flat_map(|slot| self.index.all(slot));
-        let names = BTreeSet::from_iter(
-            all.chain(next_in_line)
-                .map(|claimant| &*claimant.rules.name),
-        );
+        let in_slots = slots.into_iter().flat_map(|slot| self.index.all(slot));
+        let claimants = in_slots.chain(next_in_line);
+        let names = BTreeSet::from_iter(claimants.map(|claimant| &*claimant.rules.name));
         names.into_iter().cloned().collect()
     }
 
-    /// Returns the slot in which adding or removing `item` can change which namespace wins, if
-    /// there is such a slot.
-    fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
-        let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
-        let has_foreign = |slot: Key| self.index.distinct_claimants(slot).any(is_foreign);
-        // `catch_all` is the slot of a wildcard host or of the hostless prefix `/`. The slot
-        // `covered` lists all Ingresses with a host or a path that the catch-all matches. The
-        // catch-all reserves those hosts or paths only if its namespace was the first in `covered`.
-        // So all of these Ingresses are affected if `item` is the catch-all, or if a catch-all
-        // exists and `item` ranks first in `covered`.
-        let affects_all = |covered: Slot<'_>, catch_all: Key| {
-            let is_first = (self.index.first(covered)).is_none_or(|first| item.rank <= first.rank);
-            item.slot(namespace) == catch_all || is_first && self.index.first(catch_all).is_some()
+    /// Returns the slot of the Ingresses that may win or lose a host because `item`, a host, is
+    /// added or removed. Returns `None` if no other namespace competes for the host.
+    fn slot_affected_by_host(&self, namespace: &str, item: &Item) -> Option<Key> {
+        let wildcard = wildcard_of(&item.host).unwrap_or_default();
+        let wildcard_slot = Key::from(Slot::host(&wildcard));
+        // This slot lists the Ingresses with the wildcard, or with a host that it matches.
+        let domain = Slot::Domain(&wildcard);
+        if self.may_change_reservation(namespace, item, wildcard_slot, domain) {
+            return Some(domain.into());
+        }
+        let has_other_namespace = |slot: Key| {
+            let mut claimants = self.index.distinct_claimants(slot);
+            claimants.any(|claimant| claimant.namespace() != namespace)
         };
-        if item.kind == Kind::Host {
-            let wildcard = wildcard_of(&item.host).unwrap_or_default();
-            let (domain, catch_all) = (Slot::Domain(&wildcard), Slot::host(&wildcard).into());
-            if affects_all(domain, catch_all) {
-                return Some(domain.into());
-            }
-            let host = item.slot(namespace);
-            return (has_foreign(host) || has_foreign(catch_all)).then_some(host);
-        }
-        let path = item.path().filter(|_| *item.host == *ANY)?;
-        if affects_all(Slot::Hostless, Scope::HOSTLESS.prefix("")) {
-            return Some(Slot::Hostless.into());
-        }
-        // This slot lists the Ingresses whose hostless paths have the same first segment.
-        Some(segment_of(path).into())
+        let host_slot = item.slot(namespace);
+        let is_contested = has_other_namespace(host_slot) || has_other_namespace(wildcard_slot);
+        is_contested.then_some(host_slot)
     }
+
+    /// Returns the slot of the Ingresses that may win or lose a path because `item`, a rule without
+    /// a host, is added or removed.
+    fn slot_affected_by_hostless_path(&self, namespace: &str, item: &Item, path: &str) -> Key {
+        // The prefix `/` is stored without its slash.
+        let root_slot = Scope::HOSTLESS.prefix("");
+        if self.may_change_reservation(namespace, item, root_slot, Slot::Hostless) {
+            return Slot::Hostless.into();
+        }
+        // This slot lists the Ingresses whose paths without a host have the same first segment.
+        segment_of(path).into()
+    }
+
+    /// Whether adding or removing `item` may change what a catch-all reserves. `catch_all` is the
+    /// slot of a wildcard host, or of the prefix `/` without a host. `matched` lists the Ingresses
+    /// with a host or a path that the catch-all matches.
+    ///
+    /// A catch-all reserves everything that it matches, but only if its namespace was the first in
+    /// `matched`. One change can therefore affect all of those Ingresses:
+    ///
+    /// ```text
+    /// namespace b claims x.test, and then a claims *.test: the wildcard reserves nothing
+    /// b deletes x.test: the wildcard now reserves the domain, so all its Ingresses are checked
+    /// ```
+    fn may_change_reservation(
+        &self,
+        namespace: &str,
+        item: &Item,
+        catch_all: Key,
+        matched: Slot<'_>,
+    ) -> bool {
+        let is_catch_all = item.slot(namespace) == catch_all;
+        if is_catch_all {
+            return true;
+        }
+        // A lower rank means an earlier claim.
+        let earliest = self.index.first(matched);
+        let is_earliest = earliest.is_none_or(|earliest| item.rank <= earliest.rank);
+        is_earliest && self.index.first(catch_all).is_some()
+    }
+}
+
+/// Describes the conflict between `item` and the winner of its slot, or returns `None` if there is
+/// no conflict.
+fn describe_conflict(winner: Claimant<'_>, rules: &Rules, item: &Item) -> Option<&'static str> {
+    if std::ptr::eq(winner.item, item) {
+        return None;
+    }
+    if winner.namespace() == rules.name.namespace.as_str() {
+        if both_get_requests(winner, rules, item) {
+            return None;
+        }
+        // Within a namespace, a rule that restricts access (is guarded) takes the path from an
+        // older rule that does not.
+        if rules.options.is_guarded() && !winner.rules.options.is_guarded() {
+            return Some(
+                "is also in an older Ingress without access rules, which no longer serves it",
+            );
+        }
+    }
+    Some("is not served: an older rule has it")
 }
 
 /// Whether two rules in one slot both get requests, so that there is no conflict. Different regular
 /// expressions share a slot if they differ only by a trailing slash, or if they have no host and
 /// begin with the same literal segments.
-fn are_distinct(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
+fn both_get_requests(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
     if winner.item.kind.rule() != item.kind.rule() {
         return true;
     }
+    // `/v[0-9]/` needs the slash, so it is narrower than `/v[0-9]`.
     let needs_slash = |kind: &Kind| {
         matches!(kind, Kind::Pattern(..)) && kind.text() != "/" && kind.text().ends_with('/')
     };
@@ -174,6 +230,6 @@ fn are_distinct(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
         _ => return false,
     };
     // The `wide` rule, without the slash, also matches the requests of the `narrow` rule. The wide
-    // rule takes those requests only if it has a guard and the narrow rule has none.
+    // rule takes those requests only if it restricts access and the narrow rule does not.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

@@ -29,14 +29,19 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
     // request.
     #[rustfmt::skip] // a table
     let cases = [
+        // An `ImplementationSpecific` path is a case-sensitive string prefix.
         (SPECIFIC, "/admin", "", "/x", "/admin.php", "guarded"),
         (SPECIFIC, "/admin", "", "/x", "/ADMIN", "open"),
         (SPECIFIC, "/admin/", "", "/x", "/admin.php", "open"),
         (SPECIFIC, "/admin", "", "/adminer", "/adminer", "open"),
         (SPECIFIC, "/a/b", "", "/a", "/a/bc", "guarded"),
+        // The other path types match as the Ingress specification says.
         ("Prefix", "/admin", "", "/x", "/admin.php", "open"),
         ("Exact", "/admin", "", "/x", "/admin/", "open"),
+        // A rewrite to the rule's own path, here `/`, changes nothing.
         ("Exact", "/admin", REWRITE, "/", "/admin/", "open"),
+        // Any other rewrite, or `use-regex`, makes each path of the host a regular expression
+        // that ignores case.
         ("Exact", "/admin", REWRITE, "/x", "/admin/", "guarded"),
         ("Exact", "/v[0-9]", REWRITE, "/x", "/v1", "guarded"),
         ("Prefix", "/admin", REWRITE, "/x", "/Admin.php", "guarded"),
@@ -67,6 +72,8 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
 
 #[test]
 fn only_a_guarded_rule_matches_extra_paths_and_only_those_of_its_namespace() {
+    // As string prefixes, `/s` would match `/shop`, and `/a` would match `/about`. But `/s` belongs
+    // to another namespace, and `/a` is open. `app-root` adds only the exact path `/` to `n/3`.
     let table = Table::build(&[
         ingress("m/1", &[GUARD], &[("/s", "theirs")]),
         ingress("n/2", &[], &[("/", "open"), ("/a", "plain")]),
@@ -100,32 +107,29 @@ fn an_unsupported_host_wide_guard_closes_the_other_rules_of_its_namespace_on_tha
         assert_eq!(events, usize::from(expected == "Closed"), "{annotation}");
 
         // Removing the guarded Ingress opens the rules again, and the Events of `n/1` are updated.
-        let closed = Rules::of(&closed).unwrap();
-        table.set(&closed.name, None);
+        let removed = Rules::of(&closed).unwrap();
+        table.set(&removed.name, None);
         check(&table, &[("a/", "open")]);
-        let affected = table.affected(&closed);
-        assert!(events == 0 || affected.contains(&ObjectName::new("n", "1")));
+        let affected = table.affected(&removed);
+        if events > 0 {
+            assert!(affected.contains(&ObjectName::new("n", "1")));
+        }
     }
 }
 
 #[test]
 fn a_guard_applies_however_the_path_is_percent_encoded() {
     for annotation in ["", REGEX] {
-        let rules = [
-            ("a/my%20files", "guarded"),
-            ("a/caf%c3%a9", "guarded"),
-            ("a/büro", "guarded"),
-            ("a/x%20y/.*", "guarded"),
-        ];
-        for (rule, sent) in rules.into_iter().zip([
-            "a//%6dy%20files/a",
-            "a/caf%C3%A9.php",
-            "a/b%c3%bcro",
-            "a/x%20y/z",
-        ]) {
+        // Columns: the guarded rule's URL, and a request that it must match.
+        for (url, sent) in [
+            ("a/my%20files", "a//%6dy%20files/a"),
+            ("a/caf%c3%a9", "a/caf%C3%A9.php"),
+            ("a/büro", "a/b%c3%bcro"),
+            ("a/x%20y/.*", "a/x%20y/z"),
+        ] {
             let table = Table::build(&[
                 ingress("n/1", &[], &[("a/", "open")]),
-                ingress("n/2", &[GUARD, annotation], &[rule]),
+                ingress("n/2", &[GUARD, annotation], &[(url, "guarded")]),
             ]);
             check(&table, &[(sent, "guarded")]);
         }
@@ -134,53 +138,64 @@ fn a_guard_applies_however_the_path_is_percent_encoded() {
 
 #[test]
 fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
-    let long = format!("a.t/admin{}", "n".repeat(2000));
+    // This URL is the request in every case. It is also too long to be the path of a rule.
+    let too_long = format!("a.t/admin{}", "n".repeat(2000));
+    // `n/1` has an open rule that also matches the request. Columns: the Ingress whose rule is not
+    // served, its guard, and the result. Only a guard in the same namespace refuses the request.
     for (name, guard, expected) in [
         ("n/2", GUARD, "Closed"),
         ("n/2", "", "open"),
         ("m/2", GUARD, "open"),
     ] {
-        let with = |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
+        // Builds the Ingress with an unrelated first rule, and a second rule for `url`.
+        let with_rule = |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
         // Marks the Ingress as over its namespace's budget of rules, so that only `limit` of its
         // rules are served.
-        let limited = |mut ingress, limit| {
+        let over_budget = |mut ingress, limit| {
             crate::tenancy::served::record(&mut ingress, Some(limit));
             ingress
         };
-        let mut resource = with("a.t/admin");
-        let rules = resource.spec.as_mut().unwrap().rules.as_mut().unwrap();
+        let mut without_service = with_rule("a.t/admin");
+        let rules = without_service
+            .spec
+            .as_mut()
+            .unwrap()
+            .rules
+            .as_mut()
+            .unwrap();
         rules[1].http.as_mut().unwrap().paths[0].backend.service = None;
         let urls = Vec::from_iter(('a'..='z').map(|host| format!("{host}.t/admin")));
-        let many = ingress(
+        let many_hosts = ingress(
             name,
             &[guard],
             &Vec::from_iter(urls.iter().map(|url| (&**url, "admin"))),
         );
         // Columns: an Ingress whose rule for a.t/admin is not served, and whether that Ingress
-        // still owns the host. The first three exceed the budget, the fourth has too long a path,
-        // and the fifth has a backend that is not a Service.
+        // still owns the host.
         for (left_out, claims_host) in [
-            (limited(with("a.t/admin"), 0), false),
-            (limited(with("a.t/adm.*"), 1), false),
-            (limited(many, 0), false),
-            (with(&long), true),
-            (resource, true),
+            (over_budget(with_rule("a.t/admin"), 0), false),
+            (over_budget(with_rule("a.t/adm.*"), 1), false),
+            (over_budget(many_hosts, 0), false),
+            (with_rule(&too_long), true),
+            (without_service, true),
         ] {
+            // Unserved rules are not charged to the budget, so even the 26 rules of `many_hosts`
+            // must compile to few items.
             assert!(Rules::of(&left_out).unwrap().items.len() <= 8);
-            for wider in ["a.t/", "*.t/", "/"] {
+            for open_url in ["a.t/", "*.t/", "/"] {
                 let table = Table::build([
-                    &ingress("n/1", &[], &[(wider, "open"), ("c.u/", "other")]),
+                    &ingress("n/1", &[], &[(open_url, "open"), ("c.u/", "other")]),
                     &left_out,
                 ]);
                 // A rule for `*.t` or without a host does not reserve a.t for the namespace `n`,
                 // because these Ingresses lack the API server's record of who claimed a host first.
                 // So the namespace `m` can own a.t. Requests for a.t then get 404, and do not fall
                 // back to the rules of `n`.
-                let is_taken = claims_host && name == "m/2" && wider != "a.t/";
+                let is_taken = claims_host && name == "m/2" && open_url != "a.t/";
                 check(
                     &table,
                     &[
-                        (&long, if is_taken { "404" } else { expected }),
+                        (&too_long, if is_taken { "404" } else { expected }),
                         ("a.t/shop", if is_taken { "404" } else { "open" }),
                         ("c.u/admin", "other"),
                     ],
@@ -193,6 +208,7 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
 #[test]
 fn a_guarded_rule_does_not_lose_its_path_to_an_open_one() {
     for path_type in ["Exact", "Prefix"] {
+        // The newer rule is guarded. Columns: the older rule's guard, and the rule that wins.
         for (older, expected) in [("", "newer"), ("denylist-source-range=192.0.2.1", "older")] {
             let table = Table::build(&[
                 with_path_type(path_type, ingress("n/1", &[older], &[("a/p", "older")])),
@@ -209,6 +225,8 @@ fn a_guarded_rule_does_not_lose_its_path_to_an_open_one() {
 
 #[test]
 fn costly_expressions_do_not_fail_the_requests_of_other_namespaces() {
+    // The owner shares its host, and has eight expensive expressions. Neither their cost nor their
+    // refusal of a line break (`%0a`) may affect the requests for the namespaces `m` and `o`.
     let mut owner = ingress("n/1", &[REGEX], &[("a/(a?){50}b", "costly"); 8]);
     owner
         .metadata

@@ -8,13 +8,12 @@
 //! ```
 //!
 //! A request is refused with `Closed` (403) in two cases:
+//!
 //! - Its host has a guard that the proxy cannot enforce.
 //! - It could match a guarded rule that is *left out* of the table, because the rule is invalid or
 //!   exceeds the namespace's memory budget.
 //!
-//! Only rules of one namespace are compared, so a guard never affects another tenant. In the
-//! table's index, a `Slot` lists the Ingresses with some property. Each result has a compiled
-//! Ingress (`rules`) and one of its rules (`item`).
+//! Only rules of one namespace are compared, so a guard never affects another tenant.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -37,8 +36,9 @@ const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
     /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
-    /// or a refusal. `found.ingress_host` differs from the request's `host` for a wildcard or an
-    /// alias.
+    /// or a refusal.
+    ///
+    /// `found.ingress_host` differs from the request's `host` for a wildcard or an alias.
     pub(super) fn apply_guards<'a>(
         &'a self,
         found: Route<'a>,
@@ -51,10 +51,10 @@ impl Table {
             return found;
         }
         let namespace = &found.backend.ingress.namespace;
-        let is_left_out = |host| self.is_left_out(&found, host, Some(path));
+        let misses_guard_on = |host| self.is_left_out(&found, host, Some(path));
         if found.hosts().any(|host| self.is_closed(namespace, host))
-            || is_left_out(host)
-            || found.ingress_host != host && is_left_out(found.ingress_host)
+            || misses_guard_on(host)
+            || (found.ingress_host != host && misses_guard_on(found.ingress_host))
         {
             return Route {
                 refusal: Some(Refusal::Closed),
@@ -71,12 +71,17 @@ impl Table {
         Route {
             ingress_host: found.ingress_host,
             has_server_snippets,
-            ..self.preferred(found, path)
+            ..self.prefer_guarded_rule(found, path)
         }
     }
 
     /// Whether a guarded rule that is left out might have matched in place of `found`. If `path` is
-    /// `None`, any path counts.
+    /// `None`, any path counts. For example, if the guarded `/admin` is left out:
+    ///
+    /// ```text
+    /// /admin/users    has matched /             true, because /admin is longer
+    /// /admin/public   has matched /admin/public false, because that rule would have won anyway
+    /// ```
     pub(super) fn is_left_out(&self, found: &Route<'_>, host: &str, path: Option<&str>) -> bool {
         let namespace = &found.backend.ingress.namespace;
         if self.index.first(Slot::HasLeftOut(namespace)).is_none() {
@@ -87,57 +92,70 @@ impl Table {
         // Check every host that is at least as specific as the host of `found`. Left-out rules that
         // were merged across hosts are under `SEVERAL_HOSTS`, and rules without a host under `ANY`.
         let mut hosts = vec![SEVERAL_HOSTS, host];
-        hosts.extend(wildcard.as_deref().filter(|_| *found.item.host != *host));
-        hosts.extend((!found.has_host()).then_some(ANY));
-        let claimants = hosts.into_iter().flat_map(|host| {
+        let found_has_exact_host = *found.item.host == *host;
+        if !found_has_exact_host {
+            hosts.extend(wildcard.as_deref());
+        }
+        if !found.has_host() {
+            hosts.push(ANY);
+        }
+        let entries = hosts.into_iter().flat_map(|rule_host| {
             self.index
-                .all(Slot::LeftOut(Scope::in_namespace(namespace, host)))
+                .all(Slot::LeftOut(Scope::in_namespace(namespace, rule_host)))
         });
-        claimants.enumerate().any(|(number, claimant)| {
-            let Kind::LeftOut(rule) = &claimant.item.kind else {
-                return false;
+        // The prefix `/` is stored as an empty path, but counts as 1. A default backend is 0.
+        let found_length = || {
+            let has_path = found.item.path().is_some();
+            decoded(found.path()).len().max(usize::from(has_path))
+        };
+        // Each entry is one rule (`item`) of a compiled Ingress (`rules`).
+        for (checked, entry) in entries.enumerate() {
+            let Kind::LeftOut(rule) = &entry.item.kind else {
+                continue;
             };
-            // The left-out `rule` wins if its host is more specific than that of `found`, or its
-            // path is not shorter.
-            let is_closer_host = *found.item.host != *host && found.item.host != claimant.item.host;
-            let covers = |path: &[u8]| {
-                path.get(..rule.path_prefix.len())
-                    .is_some_and(|start| start.eq_ignore_ascii_case(&rule.path_prefix))
-                    && (is_closer_host
-                        || decoded(found.path())
-                            .len()
-                            .max(usize::from(found.item.path().is_some()))
-                            <= rule.path_length)
+            if checked >= MAX_LEFT_OUT {
+                return true;
+            }
+            // The rules of one Ingress have the same guards, so `found` bypasses none of its own.
+            let is_same_ingress = entry.rules.name == found.rules.name;
+            if is_same_ingress || !host.as_bytes().ends_with(&rule.host_suffix) {
+                continue;
+            }
+            let has_more_specific_host =
+                !found_has_exact_host && found.item.host != entry.item.host;
+            let would_win = |path: &[u8]| {
+                let matches_path = path
+                    .get(..rule.path_prefix.len())
+                    .is_some_and(|start| start.eq_ignore_ascii_case(&rule.path_prefix));
+                matches_path && (has_more_specific_host || found_length() <= rule.path_length)
             };
-            // Beyond the limit, assume a match. Ignore the left-out rules of the Ingress that
-            // `found` belongs to, because `found` has the same guards.
-            number >= MAX_LEFT_OUT
-                || claimant.rules.name != found.rules.name
-                    && host.as_bytes().ends_with(&rule.host_suffix)
-                    && path.as_deref().is_none_or(covers)
-        })
+            if path.as_deref().is_none_or(would_win) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Replaces `found` by the guarded rule that ingress-nginx would choose, if the two rules have
     /// different guards.
-    fn preferred<'a>(&'a self, found: Route<'a>, path: &str) -> Route<'a> {
+    fn prefer_guarded_rule<'a>(&'a self, found: Route<'a>, path: &str) -> Route<'a> {
         if found.refusal.is_some() {
             return found;
         }
         let namespace = &found.backend.ingress.namespace;
-        let (ingress_host, host) = (found.ingress_host, &*found.item.host);
+        let ingress_host = found.ingress_host;
         // `found` may be a default backend without a host, although the request's host has rules.
         // In that case, look for guarded rules on the request's host.
         let is_default = matches!(found.item.kind, Kind::Default(_));
-        let is_routed = || {
+        let host_has_rules = || {
             self.index
                 .first(Slot::Routed(Scope::in_namespace(namespace, ingress_host)))
                 .is_some()
         };
-        let host = if is_default && is_routed() {
+        let host = if is_default && host_has_rules() {
             ingress_host
         } else {
-            host
+            &*found.item.host
         };
         let narrower =
             self.narrower_guard(&found, Scope::in_namespace(namespace, host), host, path);
@@ -156,18 +174,27 @@ impl Table {
         host: &str,
         raw_path: &str,
     ) -> Option<Route<'_>> {
-        self.index.first(Slot::Guarded(scope))?;
+        let has_guarded_paths = self.index.first(Slot::Guarded(scope)).is_some();
+        if !has_guarded_paths {
+            return None;
+        }
         let is_regex_host = self.index.first(Slot::RegexHost(scope)).is_some();
-        let (path, mut cpu_budget) = (decoded(raw_path), CpuBudget::default());
-        let (mut best, mut to_beat) = (None::<Route<'_>>, precedence(found.item));
-        for claimant in self.index.all(Slot::Guarded(scope)) {
-            for guarded in &claimant.rules.guarded {
-                let item = &claimant.rules.items[guarded.item];
+        let path = decoded(raw_path);
+        let mut cpu_budget = CpuBudget::default();
+        let mut best = None::<Route<'_>>;
+        // This is the precedence of `best`, or of `found` until there is a best rule.
+        let mut to_beat = precedence(found.item);
+        // `entry.rules` is a compiled Ingress, and each of its `items` is one rule.
+        for entry in self.index.all(Slot::Guarded(scope)) {
+            for guarded in &entry.rules.guarded {
+                let item = &entry.rules.items[guarded.item];
                 let is_same_path = item.kind.rule() == found.item.kind.rule();
                 let competes = || {
                     if is_same_path {
+                        // A rule for the same path replaces only an unguarded `found`.
                         best.is_none() && !found.backend.options.is_guarded()
                     } else {
+                        // No other path replaces an exact match.
                         precedence(item) >= to_beat && !matches!(found.item.kind, Kind::Exact(..))
                     }
                 };
@@ -181,12 +208,13 @@ impl Table {
                     _ => Ok(is_same_path || guarded.covers(item, &path, is_regex_host)),
                 };
                 // If the expression cannot be evaluated, the rule counts as matched and refuses.
-                if matches != Ok(false) {
-                    let refusal = matches.err();
-                    best = Route::new(self, claimant.rules, item)
-                        .map(|route| Route { refusal, ..route });
-                    to_beat = precedence(item);
-                }
+                let refusal = match matches {
+                    Ok(false) => continue,
+                    Ok(true) => None,
+                    Err(refusal) => Some(refusal),
+                };
+                best = Route::new(self, entry.rules, item).map(|route| Route { refusal, ..route });
+                to_beat = precedence(item);
             }
         }
         best
@@ -229,6 +257,7 @@ impl Guarded {
             .copied()
             .chain(self.has_last_slash.then_some(b'/'));
         let mut sent = path.iter();
+        // In a regular expression, `.` matches any byte.
         let is_same = |expected: u8, sent: u8| {
             expected == sent
                 || is_regex_host && (expected == b'.' || expected.eq_ignore_ascii_case(&sent))

@@ -40,8 +40,16 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
     ]);
     #[rustfmt::skip] // a table
     let cases = [
-        ("b/", "web /"), ("x.c/", "web /"), ("b/admin.php", "Closed"), ("x.c/x", "403"), ("www.d/x", "web /x"), ("own/", "no rule"),
-        ("www.a/x?q", "308 https://a/x?q"), ("d/", "308 https://www.d/"), (&format!("b{CHALLENGE_PATH}"), &format!("solver {CHALLENGE_PATH}")),
+        // The aliases `b` and `*.c` have the rules, the guard and the snippet of `a`.
+        ("b/", "web /"), ("x.c/", "web /"), ("b/admin.php", "Closed"), ("x.c/x", "403"),
+        // The snippet does not apply to another host.
+        ("www.d/x", "web /x"),
+        // `own` does not become an alias, because it has a rule of its own.
+        ("own/", "no rule"),
+        // `from-to-www-redirect` works in both directions.
+        ("www.a/x?q", "308 https://a/x?q"), ("d/", "308 https://www.d/"),
+        // A challenge is served, and its rule does not keep `b` from being an alias.
+        (&format!("b{CHALLENGE_PATH}"), &format!("solver {CHALLENGE_PATH}")),
     ];
     for (url, expected) in cases {
         assert_eq!(outcome(&table, url), expected, "{url}");
@@ -51,7 +59,7 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
 #[test]
 fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
     // Columns: the annotation of the Ingress without paths, and the outcomes for `/` and `/p`.
-    for (annotation, root, other) in [
+    for (annotation, at_root, at_p) in [
         ("permanent-redirect=https://b/", "301 https://b/", "web /p"),
         ("rewrite-target=https://b/", "302 https://b/", "web /p"),
         (
@@ -70,7 +78,7 @@ fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
             ingress("n/2", &[], &[(&challenge, "solver"), ("a/p", "web")]),
         ]);
         let found = ["a/", "a/p", &challenge].map(|url| outcome(&table, url));
-        assert_eq!(found, [root, other, &format!("solver {CHALLENGE_PATH}")]);
+        assert_eq!(found, [at_root, at_p, &format!("solver {CHALLENGE_PATH}")]);
     }
 }
 
@@ -86,13 +94,8 @@ fn all_distinct_snippets_of_a_host_apply_up_to_a_limit() {
             );
             ingress(&format!("n/{number}"), &[&snippet], &[("a/", "web")])
         };
-        assert_eq!(
-            outcome(
-                &Table::build(&Vec::from_iter((1..=9).map(with_snippet))),
-                "a/7"
-            ),
-            expected
-        );
+        let ingresses = Vec::from_iter((1..=9).map(with_snippet));
+        assert_eq!(outcome(&Table::build(&ingresses), "a/7"), expected);
     }
 }
 
@@ -100,11 +103,15 @@ fn all_distinct_snippets_of_a_host_apply_up_to_a_limit() {
 fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
     // Columns: the URL of the passthrough rule, a further annotation on its Ingress, an annotation
     // on another Ingress of the host, and whether TLS is passed through.
-    for (url, own, neighbour, expected) in [
+    for (url, on_same_ingress, on_other_ingress, expected) in [
         ("a/", "", "", true),
+        // The passthrough rule has the same guard as the other Ingress.
         ("a/", GUARD, GUARD, true),
+        // This snippet restricts nothing.
         ("a/", "", "server-snippet=server_tokens off;", true),
+        // Only a whole host can be passed through.
         ("a/p", "", "", false),
+        // These guards would be bypassed.
         ("a/", "auth-url=http://sso.test/", "", false),
         ("a/", "", GUARD, false),
         ("a/", "", "server-snippet=location /x { deny all; }", false),
@@ -112,12 +119,12 @@ fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
         let table = Table::build(&[
             ingress(
                 "n/1",
-                &["ssl-passthrough=true", "server-alias=b", own],
+                &["ssl-passthrough=true", "server-alias=b", on_same_ingress],
                 &[(url, "tls")],
             ),
             ingress(
                 "n/2",
-                &[neighbour],
+                &[on_other_ingress],
                 &[("a/admin", "admin"), ("c/", "plain")],
             ),
             ingress(
@@ -130,7 +137,7 @@ fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
         assert_eq!(
             found,
             [expected, expected, false],
-            "{url} {own} {neighbour}"
+            "{url} {on_same_ingress} {on_other_ingress}"
         );
         assert_eq!(problems(&table, "n/1").is_empty(), expected);
     }

@@ -4,9 +4,6 @@
 //!
 //! A host is *owned* by the namespace that first named it in an Ingress. The owner can *share* the
 //! host with other namespaces, whose rules for it are then served too.
-//!
-//! The table's index is queried by a `Slot`, such as "the aliases of this namespace and host". Each
-//! result is a `Claimant`: a compiled Ingress (`rules`) and one of its paths or hosts (`item`).
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -24,6 +21,8 @@ const MAX_SNIPPETS: usize = 8;
 impl Table {
     /// If the host of `owner` is an alias in the owner's namespace, returns the Ingress that
     /// declares the alias. As in ingress-nginx, a host with rules of its own is not an alias.
+    ///
+    /// A `Claimant` is a compiled Ingress (`rules`) with one of its paths or hosts (`item`).
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::in_namespace(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
@@ -50,6 +49,7 @@ impl Table {
     ) -> Option<Route<'a>> {
         let host = match &claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
+            // An alias from `from-to-www-redirect` is itself the route, which redirects.
             _ => return claimant.route(self),
         };
         let namespace = claimant.namespace();
@@ -110,36 +110,50 @@ impl Table {
             .filter(|route| route.backend.options.ssl_passthrough())?;
         let options = &route.backend.options;
         let namespace = route.backend.ingress.namespace.as_str();
+        // All of the host's connections go to one backend, so its rule must cover every path.
         let is_whole_host = route.has_host()
             && matches!(
                 route.item.kind,
                 Kind::Prefix(..) | Kind::Pattern(..) | Kind::Default(_)
             );
-        // Another guard can come from an Ingress with different guards, from a server snippet, or
-        // from a guarded rule that is left out of the table as invalid or too large.
-        let has_other_guard = |name: &str| {
-            let mut guarded = self
-                .index
-                .all(Slot::Guarded(Scope::in_namespace(namespace, name)));
-            // Solvers are ignored: cert-manager gives them an address list, but it allows
-            // everybody.
-            let is_solver = |rules: &Rules| {
-                rules
-                    .guarded
-                    .iter()
-                    .all(|path| rules.items[path.item].is_solver())
-            };
-            guarded
-                .any(|other| !other.rules.options.has_guards_of(options) && !is_solver(other.rules))
-                || !self
-                    .server_snippets(namespace, name)
-                    .is_ok_and(|all| all.iter().all(|snippet| !snippet.restricts))
-                || self.is_left_out(&route, name, None)
-        };
         let has_only_address_lists = !options.checks_requests()
-            && ![host, &route.item.host].into_iter().any(has_other_guard);
+            && !self.has_other_guard(&route, host)
+            && !self.has_other_guard(&route, &route.item.host);
+        // A namespace with which the host is merely shared must not get all of its connections.
         (is_whole_host && has_only_address_lists && self.namespace_of(host) == Some(namespace))
             .then_some(route)
+    }
+
+    /// Whether `host` has a guard besides those of `route`. It can come from an Ingress with
+    /// different guards, from a server snippet, or from a guarded rule that is left out of the
+    /// table as invalid or too large.
+    fn has_other_guard(&self, route: &Route<'_>, host: &str) -> bool {
+        let options = &route.backend.options;
+        let namespace = route.backend.ingress.namespace.as_str();
+        // Solvers are ignored: cert-manager gives them an address list, but it allows everybody.
+        let guards_only_solvers = |rules: &Rules| {
+            rules
+                .guarded
+                .iter()
+                .all(|path| rules.items[path.item].is_solver())
+        };
+        let mut guarded = self
+            .index
+            .all(Slot::Guarded(Scope::in_namespace(namespace, host)));
+        let has_different_guards = guarded.any(|other| {
+            !other.rules.options.has_guards_of(options) && !guards_only_solvers(other.rules)
+        });
+        has_different_guards
+            || self.has_restrictive_snippet(namespace, host)
+            || self.is_left_out(route, host, None)
+    }
+
+    fn has_restrictive_snippet(&self, namespace: &str, host: &str) -> bool {
+        match self.server_snippets(namespace, host) {
+            Ok(snippets) => snippets.iter().any(|snippet| snippet.restricts),
+            // There are too many snippets, so every request is refused.
+            Err(_) => true,
+        }
     }
 
     /// Reports the hosts on which the `server-snippet` or `ssl-passthrough` of this Ingress cannot

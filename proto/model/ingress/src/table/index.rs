@@ -1,15 +1,15 @@
 //! A sorted index that finds the Ingresses which claim a host, a path or a certificate. Adding an
 //! Ingress touches only that Ingress's entries.
 //!
-//! An Ingress is compiled into [`Rules`], which consist of *items*, such as one path on one host.
-//! Items compete for *slots*, such as that path, and an item in a slot is a *claimant*. The entries
-//! are sorted by slot and then by *rank*, which is usually the revision at which the item was
-//! added. So the earliest claimant of a slot comes first. In this example, the Ingress shop/web
-//! claimed the host a.test at revision 5, and blog/web claimed it at revision 9:
+//! An Ingress is compiled into [`Rules`], which consist of [`Item`]s, such as one path on one host.
+//! Each item competes for a [`Slot`], such as that path. The index is one set of entries, sorted by
+//! slot and then by [`Rank`], which is usually the revision at which the item was added. So the
+//! earliest item of a slot comes first:
 //!
 //! ```text
-//! Host("a.test")                     r5 shop/web, r9 blog/web
-//! Exact(("shop", "a.test"), "/cart") shop/web
+//! slot                                 entries
+//! Host("a.test")                       shop/web (revision 5), blog/web (revision 9)
+//! Exact(("shop", "a.test"), "/cart")   shop/web (revision 5)
 //! ```
 
 use std::cmp::Ordering;
@@ -25,9 +25,8 @@ use super::route::Route;
 use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 use crate::tenancy::claims::{Claim, Rank};
 
-/// Something that items compete for, or a list of the Ingresses that have some property. The index
-/// stores only a slot's hash, the [`Key`]. The hasher is seeded randomly, so that no tenant can
-/// cause a collision.
+/// Something that items compete for, or a *list*, which only finds the Ingresses that have some
+/// property.
 ///
 /// A *hostless* rule names no host: its host is `ANY`. A *guard* is an annotation that restricts
 /// access.
@@ -88,6 +87,8 @@ pub(super) enum Slot<'a> {
 #[derive(Clone, Copy, Hash)]
 pub(super) struct Scope<'a>(&'a str, &'a str);
 
+/// The hash of a [`Slot`], which the index stores instead of the slot. The hasher is seeded
+/// randomly, so that no tenant can cause a collision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(u64);
 
@@ -118,7 +119,9 @@ impl<'a> Slot<'a> {
             Claim::PathPrefix(text) => (scope.prefix(text), text),
             _ => return vec![Slot::Default(scope).into()],
         };
-        let hostless = scope.prefixes(text).filter(|_| scope.1 == ANY);
+        // A hostless expression is stored under the prefix of its leading literal segments.
+        let Scope(_, host) = scope;
+        let hostless = scope.prefixes(text).filter(|_| host == ANY);
         let patterns = hostless.chain([Slot::Pattern(scope, rule).into()]);
         patterns.chain([literal]).collect()
     }
@@ -137,7 +140,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Returns the keys of the prefixes that match `path`, the shortest first. Each key is the hash
-    /// of the previous key and one more segment.
+    /// of the previous key and one more segment. `/a/b` yields the keys of `/`, `/a` and `/a/b`.
     pub fn prefixes(self, path: &str) -> impl Iterator<Item = Key> {
         let start = (Key::from(Slot::Prefixes(self)), 0);
         // Stop where no rule can match any more. A rule's path has at most `MAX_PATH` bytes, and so
@@ -146,13 +149,15 @@ impl<'a> Scope<'a> {
             .take(MAX_PATH / 2 + 1)
             .scan(start, |(key, length), segment| {
                 *length += segment.len() + 1;
-                (*length <= 3 * MAX_PATH + 1).then(|| {
-                    *key = Key::of((*key, segment));
-                    *key
-                })
+                if *length > 3 * MAX_PATH + 1 {
+                    return None;
+                }
+                *key = Key::of((*key, segment));
+                Some(*key)
             })
     }
 
+    /// The key of the prefix rule for exactly `path`.
     pub fn prefix(self, path: &str) -> Key {
         let last = self.prefixes(path).last();
         last.unwrap_or_else(|| Slot::Prefixes(self).into())
@@ -160,6 +165,7 @@ impl<'a> Scope<'a> {
 }
 
 impl Item {
+    /// The slot for which this item competes.
     pub(super) fn slot(&self, namespace: &str) -> Key {
         let scope = Scope::new(namespace, &self.host);
         let rule = || self.kind.rule().unwrap_or(Claim::DefaultBackend);
@@ -190,24 +196,25 @@ impl Item {
 
     /// Returns the keys of the lists that this item puts its Ingress on, such as `Slot::Hostless`.
     fn lists(&self, namespace: &str) -> Vec<Key> {
-        let own = Scope::in_namespace(namespace, &self.host);
+        let scope = Scope::in_namespace(namespace, &self.host);
         let mut lists = match (&self.kind, self.path()) {
             (Kind::Host, _) => {
                 Vec::from_iter(wildcard_of(&self.host).map(|name| Slot::Domain(&name).into()))
             }
+            // These items do not count as routes of the host.
             (Kind::Certificate(_) | Kind::Canary(_) | Kind::Alias(_), _) => Vec::new(),
             (Kind::LeftOut(_), _) => vec![Slot::HasLeftOut(namespace).into()],
             (_, Some(path)) if *self.host == *ANY => {
                 vec![
                     Slot::Hostless.into(),
                     segment_of(path).into(),
-                    Slot::Routed(own).into(),
+                    Slot::Routed(scope).into(),
                 ]
             }
-            _ => vec![Slot::Routed(own).into()],
+            _ => vec![Slot::Routed(scope).into()],
         };
         if matches!(self.kind, Kind::Pattern(..)) {
-            lists.push(Slot::Patterns(own).into());
+            lists.push(Slot::Patterns(scope).into());
         }
         lists
     }
@@ -217,6 +224,8 @@ pub(super) fn segment_of(path: &str) -> Slot<'_> {
     Slot::Segment(path.split('/').nth(1).unwrap_or_default())
 }
 
+/// One claimant in the sorted set. The order is by slot, rank, namespace, the Ingress's age and
+/// name, and item. A *search key* is an entry that is never stored, and only marks a position.
 #[derive(Clone)]
 struct Entry {
     key: Key,
@@ -293,6 +302,7 @@ impl Index {
         self.start(slot.into())?.claimant()
     }
 
+    /// Whether `claimant` is the last of its slot.
     pub fn is_last(&self, claimant: Claimant<'_>) -> bool {
         let next_slot = Entry::before(Key(claimant.key.0.wrapping_add(1)));
         let last = self.0.get_prev(&next_slot).and_then(Entry::claimant);
@@ -313,15 +323,20 @@ impl Index {
     /// that have the same rank and namespace.
     fn walk(&self, key: Key, skips_duplicates: bool) -> impl Iterator<Item = Claimant<'_>> {
         let next = move |last: &Entry| {
+            // Build a search key just after `last`, or after all of its duplicates.
             let mut after = Entry::clone(last);
-            (after.item, after.sorts_last) = (after.item + 1, skips_duplicates);
+            after.item += 1;
+            after.sorts_last = skips_duplicates;
             self.0.get_next(&after).filter(|next| next.key == key)
         };
         // Advance only on demand. Most callers stop at the first entry, and each further step
         // clones an `Arc`, whose reference count all cores contend for.
         let mut last = None;
         std::iter::from_fn(move || {
-            let entry = last.map_or_else(|| self.start(key), next)?;
+            let entry = match last {
+                None => self.start(key)?,
+                Some(previous) => next(previous)?,
+            };
             last = Some(entry);
             Some(entry)
         })
@@ -335,6 +350,7 @@ impl Index {
 }
 
 impl Entry {
+    /// The search key that sorts before all entries of a slot.
     fn before(key: Key) -> Self {
         Self {
             key,
@@ -359,11 +375,17 @@ impl Entry {
 /// Returns an Ingress's entries: those of its items, and one for each list that it is on.
 fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let namespace = &rules.name.namespace;
-    let (mut item_entries, mut lists) = (Vec::new(), HashMap::new());
+    // Both collections pair a slot's key with a `position`: a rank, and an index into the items.
+    // An entry that stands for the whole Ingress points at its first item.
+    const FIRST_ITEM: u32 = 0;
+    // `lists` is a map, so that the Ingress is on each list only once.
+    let mut item_entries = Vec::new();
+    let mut lists: HashMap<Key, (Rank, u32)> = HashMap::new();
     // `closes_hosts` means that the Ingress has a host-wide guard that the proxy cannot enforce. As
     // in ingress-nginx, the host-wide annotations of a canary are ignored.
     let closes_hosts = rules.options.closes_hosts && rules.options.canary().is_none();
-    let snippet = rules
+    // The snippet's hash serves as its rank: see `Slot::Snippets`.
+    let snippet_rank = rules
         .options
         .server_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
@@ -378,35 +400,40 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     for (number, item) in (0..).zip(&rules.items) {
         let (key, position) = (item.slot(namespace), (item.rank, number));
         item_entries.push((key, position));
+        // Only a host or a hostless item can be shared with other namespaces.
         if !rules.shared_with.is_empty() && (item.kind == Kind::Host || *item.host == *ANY) {
             item_entries.push((Slot::Sharing(namespace, key).into(), position));
         }
         let is_alias = aliases.contains(&*item.host);
-        if let Some(rank) = snippet.filter(|_| !is_alias) {
+        if !is_alias && let Some(rank) = snippet_rank {
             lists.insert(
                 Slot::Snippets(Scope::in_namespace(namespace, &item.host)).into(),
-                (rank, 0),
+                (rank, FIRST_ITEM),
             );
         }
-        let closed = (closes_hosts && !is_alias)
-            .then(|| Slot::Closed(Scope::in_namespace(namespace, &item.host)).into());
-        for list in item.lists(namespace).into_iter().chain(closed) {
+        let mut item_lists = item.lists(namespace);
+        if closes_hosts && !is_alias {
+            item_lists.push(Slot::Closed(Scope::in_namespace(namespace, &item.host)).into());
+        }
+        // If several items put the Ingress on one list, the earliest of them represents it.
+        for list in item_lists {
             let lowest = lists.entry(list).or_insert(position);
             *lowest = position.min(*lowest);
         }
     }
+    // On the remaining lists, the Ingress ranks by its creation time.
     let scope = |host| Scope::in_namespace(namespace, host);
-    let guarded =
-        (rules.guarded.iter()).map(|path| Slot::Guarded(scope(&rules.items[path.item].host)));
-    let regex_hosts = (rules.regex_hosts.iter()).map(|host| Slot::RegexHost(scope(host)));
-    lists.extend(
-        guarded
-            .chain(regex_hosts)
-            .chain(
-                (rules.has_guards() && !rules.items.is_empty()).then_some(Slot::Guards(namespace)),
-            )
-            .map(|slot| (slot.into(), (rules.created, 0))),
-    );
+    let by_age = (rules.created, FIRST_ITEM);
+    for path in &rules.guarded {
+        let host = &rules.items[path.item].host;
+        lists.insert(Slot::Guarded(scope(host)).into(), by_age);
+    }
+    for host in &rules.regex_hosts {
+        lists.insert(Slot::RegexHost(scope(host)).into(), by_age);
+    }
+    if rules.has_guards() && !rules.items.is_empty() {
+        lists.insert(Slot::Guards(namespace).into(), by_age);
+    }
     let all = item_entries.into_iter().chain(lists);
     all.map(|(key, (rank, item))| Entry {
         key,

@@ -22,12 +22,25 @@ use super::ownership_tests::{Cluster, reached};
 use crate::shared_ports::{Owner, Record, SharedPorts, YIELDING};
 
 const SEEDS: u64 = 200;
+const INTRUSIONS_PER_SEED: usize = 12;
 const ADDRESS: &str = "192.0.2.10";
+/// `*.0.2.10` and `*.10` would match `ADDRESS` if it were treated as a name. The empty string
+/// stands for a rule without a host.
 const HOSTS: [&str; 7] = ["x.s.t", "*.s.t", "*.t", "y.u", "*.0.2.10", "*.10", ""];
 const PATHS: [&str; 5] = ["/", "/a", "/a/b", "/a$", "/b"];
 
 fn pick(random: &mut StdRng, all: &[&'static str]) -> &'static str {
     all.choose(random).unwrap()
+}
+
+/// A random host, or one time in four the node's address.
+fn host_or_address(random: &mut StdRng) -> &'static str {
+    let host = pick(random, &HOSTS);
+    if random.random_ratio(1, 4) {
+        ADDRESS
+    } else {
+        host
+    }
 }
 
 /// A random write of an Ingress in another namespace.
@@ -67,9 +80,9 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
     ];
     for seed in 0..SEEDS {
         let random = &mut StdRng::seed_from_u64(seed);
-        let (own, host, paths) = *owners.choose(random).unwrap();
-        let (mut cluster, mut shared) = (Cluster::default(), SharedPorts::default());
-        let mut history = format!("own/1 {own}");
+        let (owner_rules, host, paths) = *owners.choose(random).unwrap();
+        let (mut cluster, mut shared_ports) = (Cluster::default(), SharedPorts::default());
+        let mut history = format!("own/1 {owner_rules}");
         cluster.write(&history);
         // Returns the namespace that serves each path, and who provides the host's certificate.
         let observe = |table: &super::Table| {
@@ -79,13 +92,13 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
             (namespaces, secret, table.has_secret("own", host))
         };
         let before = observe(&cluster.table);
-        for _ in 0..12 {
+        for _ in 0..INTRUSIONS_PER_SEED {
             let line = intrusion(random);
             cluster.write(&line);
             // A Gateway or route in another namespace also claims a hostname on ports 80 and 443,
             // which Gateways share with Ingresses. The earliest revision wins. Adding `YIELDING`
             // makes a wildcard lose to every Ingress that names a matching host.
-            let claimed = [pick(random, &HOSTS), ADDRESS][usize::from(random.random_ratio(1, 4))];
+            let claimed = host_or_address(random);
             let yields = claimed.starts_with('*') && random.random();
             let revision = cluster.revision + if yields { YIELDING } else { 0 };
             let record = Record {
@@ -93,10 +106,10 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
                 ..Record::default()
             };
             let source = pick(random, &["Gateway/1", "HTTPRoute/1"]);
-            shared.set(source, Some((ObjectName::new("m", source), record)));
+            shared_ports.set(source, Some((ObjectName::new("m", source), record)));
             history += &format!("; {line}; {source} {claimed}");
             assert_eq!(observe(&cluster.table), before, "{host}: {history}");
-            let owner = shared.owner(&cluster.table, host);
+            let owner = shared_ports.owner(&cluster.table, host);
             assert_eq!(owner, Owner::Ingress, "{host}: {history}");
         }
     }
@@ -109,19 +122,21 @@ fn later_ingresses_take_neither_a_host_nor_an_address_from_a_gateway() {
     for seed in 0..SEEDS {
         let random = &mut StdRng::seed_from_u64(seed);
         let (claimed, host) = *owners.choose(random).unwrap();
-        let (mut cluster, mut shared) = (Cluster::default(), SharedPorts::default());
+        let (mut cluster, mut shared_ports) = (Cluster::default(), SharedPorts::default());
+        // The route claims its hostname before any Ingress is written.
+        let route_revision = 5;
         cluster.revision = 10;
         let record = Record {
-            hosts: [(claimed.to_owned(), 5)].into(),
+            hosts: [(claimed.to_owned(), route_revision)].into(),
             ..Record::default()
         };
-        shared.set("own", Some((ObjectName::new("own", "HTTPRoute/1"), record)));
+        shared_ports.set("own", Some((ObjectName::new("own", "HTTPRoute/1"), record)));
         let mut history = claimed.to_owned();
-        for _ in 0..12 {
+        for _ in 0..INTRUSIONS_PER_SEED {
             let line = intrusion(random);
             cluster.write(&line);
             history += &format!("; {line}");
-            let owner = shared.owner(&cluster.table, host);
+            let owner = shared_ports.owner(&cluster.table, host);
             assert!(matches!(owner, Owner::Gateway(_)), "{host}: {history}");
         }
     }
@@ -145,13 +160,13 @@ fn routes_for_other_listeners_or_hostnames_take_nothing_from_a_route() {
     let listeners = [("g", "l"), ("g", "other"), ("other", "l")];
     for seed in 0..SEEDS {
         let random = &mut StdRng::seed_from_u64(seed);
-        let (named, host) = *[("x.s.t", "x.s.t"), ("", ADDRESS)].choose(random).unwrap();
+        let (claimed, host) = *[("x.s.t", "x.s.t"), ("", ADDRESS)].choose(random).unwrap();
         let mut table = Table::default();
-        table.insert(&route("own", listeners[0], named, "/"));
-        for _ in 0..12 {
+        table.insert(&route("own", listeners[0], claimed, "/"));
+        for _ in 0..INTRUSIONS_PER_SEED {
             let listener = *listeners.choose(random).unwrap();
-            let hostname = [pick(random, &HOSTS), ADDRESS][usize::from(random.random_ratio(1, 4))];
-            if (listener, hostname) != (listeners[0], named) {
+            let hostname = host_or_address(random);
+            if (listener, hostname) != (listeners[0], claimed) {
                 table.insert(&route("m", listener, hostname, pick(random, &PATHS)));
             }
         }

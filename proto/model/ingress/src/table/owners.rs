@@ -1,28 +1,18 @@
-//! Decides which namespace owns a host, or a path in a *hostless* rule (one without a host).
-//! `Table` is the routing table of all Ingresses.
+//! Decides which namespace owns a host of an Ingress, or a path in a rule without a host.
 //!
-//! A *claim* is such a host or path in an Ingress. A claim's *rank* says when the claim was made,
-//! and the lowest rank wins. The table's index has one *slot* for each host or path, which lists
-//! the competing claims, its *claimants*, by rank. `index.first` returns a slot's earliest
-//! claimant, and `index.distinct_claimants` iterates over its claimants, with one for each rank and
-//! namespace.
+//! An Ingress *claims* each such host or path. The earliest claim wins, which is the one with the
+//! lowest `Rank`. The index of the routing table keeps the competing claims in one `Slot`.
 //!
-//! A *cover* is a wildcard or prefix that also matches a narrower claim. The cover *reserves* the
-//! narrower host or path for the cover's namespace, so other namespaces cannot claim it later. In
-//! this example, `a` and `b` are namespaces:
+//! A wildcard or prefix that also matches a narrower claim is a *cover* of that claim. A cover
+//! usually reserves all that it matches for its namespace. For the namespaces `a` and `b`:
 //!
 //! ```text
 //! a claims *.test, then b claims x.test: a serves x.test
 //! b claims x.test, then a claims *.test: b serves x.test, and *.test reserves nothing
 //! ```
 //!
-//! As the second line shows, a wildcard or the prefix `/` reserves nothing if another namespace had
-//! already claimed something that it matches. Otherwise one tenant could block a shared domain for
-//! all other tenants. A cover that reserves nothing is *idle*.
-//!
-//! If `b` deletes its Ingress, `*.test` stops being idle. It would then take away the hosts that
-//! other namespaces claimed while it was idle. To prevent that, a claim that is made under an idle
-//! cover gets a rank just before the cover's rank.
+//! In the second case the cover is *idle*, because another namespace used the domain first.
+//! Otherwise one tenant could block a shared domain for all others.
 
 use caravel_gateway::path::normal;
 
@@ -32,10 +22,13 @@ use crate::rules::wildcard_of;
 use crate::tenancy::claims::{Claim, Rank};
 
 impl Table {
-    /// Returns the rank that a namespace's new claim gets instead of the current time, if any. If
-    /// the namespace has already claimed or reserved the same host or path, the new claim inherits
-    /// that rank. The namespace can thus move a host from one Ingress to another while a second
-    /// namespace waits for that host. Otherwise, see [`Self::before_idle_covers`].
+    /// Returns the rank that a namespace's new claim gets instead of the current time, if any. It
+    /// is the first of these that exists:
+    ///
+    /// 1. The rank of the same claim in another Ingress of the namespace. The namespace can thus
+    ///    move a host from one Ingress to another while a second namespace waits for that host.
+    /// 2. The rank of the namespace's own cover that reserves the claim, if the slot has no winner.
+    /// 3. The rank just before the idle covers of other namespaces.
     pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
         let hostless = Scope::HOSTLESS;
         // Paths are compared in their canonical spelling.
@@ -48,6 +41,7 @@ impl Table {
             Claim::PathPrefix(_) => Claim::PathPrefix(&path),
             other => other,
         };
+        // `covers` lists the widest first, so the last one is the narrowest.
         let (slot, covers): (Key, _) = match claim {
             Claim::Host(host) => (Slot::host(host).into(), Vec::from_iter(self.wildcard(host))),
             Claim::ExactPath(path) => (Slot::Exact(hostless, path).into(), self.prefixes(path)),
@@ -56,16 +50,24 @@ impl Table {
             Claim::DefaultCertificate => (Slot::Certificate(hostless).into(), Vec::new()),
         };
         let is_own = |claimant: &Claimant<'_>| claimant.namespace() == namespace;
-        let is_free = self.winner(slot, &covers).is_none();
-        let cover = covers.last().copied();
-        let cover = cover.filter(|cover| is_free && is_own(cover) && self.reserves(cover));
-        let earlier = self.index.distinct_claimants(slot).find(is_own);
-        let rank = earlier.or(cover).map(|claimant| claimant.rank);
-        rank.or_else(|| self.before_idle_covers(namespace, claim, slot, &covers))
+        if let Some(same_claim) = self.index.distinct_claimants(slot).find(is_own) {
+            return Some(same_claim.rank);
+        }
+        if let Some(narrowest) = covers.last()
+            && is_own(narrowest)
+            && self.winner(slot, &covers).is_none()
+            && self.reserves(narrowest)
+        {
+            return Some(narrowest.rank);
+        }
+        self.before_idle_covers(namespace, claim, slot, &covers)
     }
 
     /// The rank just before the earliest idle cover of another namespace. Returns `None` if there
     /// is no such cover, if the slot already has a claimant, or if a cover blocks the claim.
+    ///
+    /// An idle cover begins to reserve once the claims that are older than it are deleted. The
+    /// earlier rank keeps the cover from then taking away a claim that was made while it was idle.
     fn before_idle_covers(
         &self,
         namespace: &str,
@@ -74,13 +76,16 @@ impl Table {
         covers: &[Claimant<'_>],
     ) -> Option<Rank> {
         let reserving = Vec::from_iter(covers.iter().filter(|cover| self.reserves(cover)));
+        // Only the narrowest reserving cover can block the claim.
         let is_blocked = reserving
             .last()
             .is_some_and(|cover| !self.is_open_to(cover, namespace));
         if is_blocked || self.index.first(slot).is_some() {
             return None;
         }
-        let wider: Vec<Key> = match claim {
+        // `covers` has only one claimant of each slot. The others could take over later, so search
+        // all claimants of the slots that can hold a cover.
+        let cover_slots: Vec<Key> = match claim {
             Claim::Host(host) => vec![Slot::host(&wildcard_of(host)?).into()],
             Claim::ExactPath(path) | Claim::PathPrefix(path) => {
                 Scope::HOSTLESS.prefixes(path).collect()
@@ -93,7 +98,7 @@ impl Table {
             };
             other.namespace() != namespace && !reserving.iter().any(is_same)
         };
-        let idle = wider
+        let idle = cover_slots
             .into_iter()
             .filter_map(|key| self.index.distinct_claimants(key).find(is_idle));
         idle.map(|other| other.rank).min().map(Rank::previous)
@@ -101,14 +106,18 @@ impl Table {
 
     /// The namespace that owns a host, by claiming either the host itself or a matching wildcard.
     pub fn namespace_of(&self, host: &str) -> Option<&str> {
-        Some(self.host_owners(host).next()?.namespace())
+        let owner = self.host_owners(host).next()?;
+        Some(owner.namespace())
     }
 
+    /// The winning claimant of exactly this host. A wildcard may block all of its claimants.
     pub(super) fn owner(&self, host: &str) -> Option<Claimant<'_>> {
         let slot = Slot::host(host).into();
         let first = self.index.first(slot)?;
-        self.wildcard(host)
-            .map_or(Some(first), |cover| self.winner(slot, &[cover]))
+        match self.wildcard(host) {
+            Some(cover) => self.winner(slot, &[cover]),
+            None => Some(first),
+        }
     }
 
     /// The namespaces whose rules for a host are served: the owner's namespace first, and then the
@@ -131,17 +140,21 @@ impl Table {
     /// Returns the winning claimant of each hostless prefix that matches `path`, the shortest
     /// prefix first.
     pub(super) fn prefixes(&self, path: &str) -> Vec<Claimant<'_>> {
-        let mut served = Vec::new();
+        let mut winners = Vec::new();
+        // The winners of the shorter prefixes are the covers of the next one.
         for slot in Scope::HOSTLESS.prefixes(path) {
-            served.extend(self.winner(slot, &served));
+            if let Some(winner) = self.winner(slot, &winners) {
+                winners.push(winner);
+            }
         }
-        served
+        winners
     }
 
     /// The earliest claimant of a slot that no cover blocks. `covers` are the wildcard or the
     /// prefixes that also match the slot, the widest first.
     pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
         self.index.distinct_claimants(slot).find(|claimant| {
+            // Of the reserving covers that are older than the claimant, the narrowest decides.
             let mut earlier = covers.iter().filter(|cover| cover.rank < claimant.rank);
             let cover = earlier.rfind(|cover| cover.key != slot && self.reserves(cover));
             cover.is_none_or(|cover| self.admits(cover, claimant))
@@ -163,12 +176,13 @@ impl Table {
     /// claim in that domain. The prefix `/`, whose path is empty, reserves only if its namespace
     /// made the first hostless claim. Longer prefixes always reserve.
     fn reserves(&self, cover: &Claimant<'_>) -> bool {
-        let space = match cover.item.path() {
+        let all_matched_claims = match cover.item.path() {
+            // A cover without a path is a wildcard host.
             None => Slot::Domain(&cover.item.host),
             Some("") => Slot::Hostless,
             Some(_) => return true,
         };
-        let first = self.index.first(space);
+        let first = self.index.first(all_matched_claims);
         first.is_some_and(|first| first.namespace() == cover.namespace())
     }
 

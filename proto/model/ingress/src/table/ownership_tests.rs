@@ -1,6 +1,13 @@
 //! Tests which namespace owns a host or a path. Each test applies a sequence of Ingress writes as
-//! the API server would, and checks which namespace a request then reaches. `Cluster::write`
-//! explains the notation. In a request, `h` is a host that no rule names.
+//! the API server would, and checks which namespace a request then reaches. For example:
+//!
+//! ```text
+//! a/1 x.t/   writes Ingress 1 of namespace a, with a rule for the host x.t and the prefix /
+//! a/1 /p     the same Ingress, with a rule for any host and the prefix /p
+//! a/1        deletes that Ingress
+//! ```
+//!
+//! `Cluster::write` has the full notation. In a request, `h` is a host that no rule names.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +41,9 @@ impl Cluster {
         let mut words = line.split_whitespace();
         let (namespace, name) = words.next().unwrap().split_once('/').unwrap();
         let key = ObjectName::new(namespace, name);
-        let (mut rules, mut annotations, mut is_recorded) = (vec![], json!({}), true);
+        let mut rules = Vec::new();
+        let mut annotations = json!({});
+        let mut records_claims = true;
         let mut spec = json!({"ingressClassName": "caravel"});
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         for word in words {
@@ -50,19 +59,10 @@ impl Cluster {
                 }
                 // This is `forge=VALUE`.
                 Some((_, record)) => annotations[claims::ANNOTATION] = record.into(),
-                None if word == "old" => is_recorded = false,
+                None if word == "old" => records_claims = false,
                 None if word == "default" => spec["defaultBackend"] = backend.clone(),
                 None if !word.contains('/') => rules.push(json!({"host": word})),
-                None => {
-                    let (host, path) = word.split_at(word.find('/').unwrap());
-                    let kind = if path.ends_with('$') {
-                        "Exact"
-                    } else {
-                        "Prefix"
-                    };
-                    let path = json!({"path": path.trim_end_matches('$'), "pathType": kind, "backend": backend});
-                    rules.push(json!({"host": host, "http": {"paths": [path]}}));
-                }
+                None => rules.push(rule_with_path(word, &backend)),
             }
         }
         self.revision += 1;
@@ -77,7 +77,7 @@ impl Cluster {
             spec["rules"] = json!(rules);
             let mut new: Ingress =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
-            if is_recorded {
+            if records_claims {
                 // A new claim is as old as the same claim of another Ingress of the namespace.
                 let inherited = |claim: claims::Claim<'_>| self.table.inherited(namespace, claim);
                 claims::record(&mut new, old.as_ref(), inherited);
@@ -91,6 +91,20 @@ impl Cluster {
     }
 }
 
+/// Builds the rule for `HOST/PREFIX` or `HOST/EXACT$`.
+fn rule_with_path(word: &str, backend: &serde_json::Value) -> serde_json::Value {
+    let (host, path) = word.split_at(word.find('/').unwrap());
+    let path_type = if path.ends_with('$') {
+        "Exact"
+    } else {
+        "Prefix"
+    };
+    let path = path.trim_end_matches('$');
+    let paths = json!([{"path": path, "pathType": path_type, "backend": backend}]);
+    json!({"host": host, "http": {"paths": paths}})
+}
+
+/// The namespace that serves `HOST/PATH`, or `404`.
 pub(super) fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
     let (host, path) = url.split_at(url.find('/').unwrap());
     let backend = table.route(host, path);
@@ -100,13 +114,19 @@ pub(super) fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
 #[test]
 fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
     // Columns: the writes; a request; the namespace that it reaches; the Ingresses with a conflict.
+    // In the first row, `b/1` is created for b.t, `a/1` claims a.t, and `b/1` is then edited to
+    // want a.t too. Although `b/1` is older, `a` keeps the host and `b/1` has a conflict.
     #[rustfmt::skip] // a table
     let cases = [
         ("b/1 b.t/; a/1 a.t/; b/1 a.t/", "a.t/", "a", "b/1"),
+        // A forged claim is ignored.
         ("b/1 b.t/; a/1 a.t/; b/1 a.t/ forge=t0x1", "a.t/", "a", "b/1"),
+        // The owner keeps the host while it edits or replaces its Ingress.
         ("a/1 a.t/; b/1 a.t/x; a/1 a.t/ c.t/; a/1 a.t/", "a.t/x", "a", "b/1"),
         ("a/1 a.t/; b/1 a.t/; a/2 a.t/; a/1", "a.t/", "a", "b/1"),
+        // A released host goes to the namespace that has wanted it longest.
         ("c/1 c.t/; a/1 a.t/; b/1 a.t/; a/1; c/1 a.t/", "a.t/", "b", "c/1"),
+        // Only the owner can share a host, and it keeps its own paths.
         ("a/1 a.t/ share=b; b/1 a.t/x; c/1 a.t/x/y", "a.t/x/y", "b", "c/1"),
         ("a/1 a.t/ share=*; b/1 a.t/", "a.t/", "a", "b/1"),
         ("a/1 a.t/; b/1 a.t/x share=*", "a.t/x", "a", "b/1"),
@@ -118,7 +138,7 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("a/1 a.t/; b/1 a.t/x alias=b.t", "b.t/", "404", "b/1"),
         ("a/1 /a; b/1 //%61/x", "h/a/x", "a", "b/1"),
         ("a/1 /a; b/1 /a; a/2 /%61; a/1", "h/a", "a", "b/1"),
-        // Wildcards.
+        // A wildcard reserves its hosts only if its namespace was the first in that domain.
         ("a/1 *.t/; b/1 x.t/", "x.t/", "a", "b/1"),
         ("a/1 *.t/; b/1 x.y.t/", "x.y.t/", "b", ""),
         ("a/1 *.t/ share=c,b; b/1 x.t/", "x.t/", "b", ""),
@@ -129,7 +149,7 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("b/1 x.t/; a/1 *.t/; c/1 y.t/; b/1", "y.t/", "c", ""),
         ("a/1 *.t/ share=*; m/1 *.t/; c/1 y.t/; a/1", "y.t/", "c", ""),
         ("a/1 *.t/; m/1 *.t/; c/1 y.t/", "y.t/", "a", "c/1 m/1"),
-        // Rules without a host.
+        // In rules without a host, a prefix reserves the paths below it in the same way.
         ("a/1 /a; b/1 /b", "h/b", "b", ""),
         ("a/1 /a; b/1 /a/x", "h/a/x", "a", "b/1"),
         ("a/1 /a; b/1 /a$", "h/a", "a", "b/1"),
@@ -146,14 +166,14 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("b/0 b.t/ old; a/1 a.t/ old; b/1 a.t/ old; b/0 a.t/", "a.t/", "a", "b/0 b/1"),
         ("a/1 a.t/ old; b/1 a.t/ old; a/2 a.t/; a/1", "a.t/", "a", "b/1"),
     ];
-    for (writes, url, expected, losers) in cases {
+    for (writes, url, expected, conflicting) in cases {
         let mut cluster = Cluster::default();
         writes.split(';').for_each(|line| _ = cluster.write(line));
         assert_eq!(reached(&cluster.table, url), expected, "{writes}");
         let names = cluster.stored.keys();
         let found = names.filter(|name| !cluster.table.problems(name).is_empty());
         let found = Vec::from_iter(found.map(ObjectName::to_string));
-        assert_eq!(found.join(" "), losers, "{writes}");
+        assert_eq!(found.join(" "), conflicting, "{writes}");
     }
 }
 
@@ -216,8 +236,9 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
         "/%61",
         "alias=y.t",
     ];
-    let mut shortcuts = 0;
+    let mut fast_lookups = 0;
     for _ in 0..2000 {
+        // Apply a random write. One without any URL deletes the Ingress.
         let namespace = ["a", "a-b", "c"].choose(random).unwrap();
         let mut line = format!("{namespace}/{}", random.random_range(0..2));
         for _ in 0..random.random_range(0..3) {
@@ -227,19 +248,21 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
         let before = cluster.table.clone();
         let changed = cluster.write(&line);
         let (after, rebuilt) = (&cluster.table, Table::build(cluster.stored.values()));
+        // The updated table must route as one that was built from scratch does.
         for url in urls {
             assert_eq!(reached(after, url), reached(&rebuilt, url), "{line}");
             let (host, path) = url.split_at(url.find('/').unwrap());
             // Where the fast path of the lookup applies, it must agree with the full lookup.
-            if let Some(short) = after.fast_lookup(host, path) {
-                let long = after.full_lookup(host, path).unwrap();
+            if let Some(fast) = after.fast_lookup(host, path) {
+                let full = after.full_lookup(host, path).unwrap();
                 assert!(
-                    std::ptr::eq(short.item, long.item) && short.ingress_host == long.ingress_host,
+                    std::ptr::eq(fast.item, full.item) && fast.ingress_host == full.ingress_host,
                     "{url} after {line}"
                 );
-                shortcuts += 1;
+                fast_lookups += 1;
             }
         }
+        // `affected` must list every other Ingress whose problems the write has changed.
         let versions = [before.get(&changed), after.get(&changed)];
         let affected = versions.into_iter().flatten();
         let affected = Vec::from_iter(affected.flat_map(|rules| after.affected(rules)));
@@ -248,5 +271,6 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
             assert!(is_same || affected.contains(name), "{name} after {line}");
         }
     }
-    assert!(shortcuts > 100, "{shortcuts}");
+    // The fast path must have applied often enough for the comparison to mean something.
+    assert!(fast_lookups > 100, "{fast_lookups}");
 }

@@ -9,11 +9,6 @@
 //! namespace a has /shop, and namespace b has /(.*){1,9}, which counts as /
 //! a request for /shop/cart goes to a
 //! ```
-//!
-//! `Table` is the routing table. Its index finds the Ingresses of a namespace and host:
-//! `Slot::Patterns` those with regular expressions, and `Slot::Routed` those with any path. Each
-//! result is a `Claimant`, and each of its rules is an `Item`. A *hostless* rule has the empty host
-//! `ANY`.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{CpuBudget, CpuBudgets, is_literal};
@@ -25,6 +20,7 @@ use crate::options::path_pattern::starts_with;
 use crate::rules::{ANY, Item, Kind};
 
 impl Table {
+    /// Whether an Ingress of the namespace has a regular expression on the host.
     pub(super) fn has_patterns(&self, namespace: &str, host: &str) -> bool {
         self.pattern_ingress_count > 0
             && self
@@ -48,22 +44,22 @@ impl Table {
                 self.search(namespace, host, path, cpu_budget)
             })
         }));
-        let bytes = decoded(path);
+        let decoded_path = decoded(path);
         // If an expression could not be evaluated, the search returns its route anyway, marked to
         // refuse the request. That expression may be for an unrelated path, so prefer the routes
         // whose literal prefix matches.
         let specificity = |route: &Route<'_>| {
-            (
-                starts_with(&bytes, route.path()),
-                matches!(route.item.kind, Kind::Exact(..)),
-                route.path().len(),
-            )
+            let prefix_matches = starts_with(&decoded_path, route.path());
+            let is_exact = matches!(route.item.kind, Kind::Exact(..));
+            (prefix_matches, is_exact, route.path().len())
         };
+        // The order is reversed, because `max_by_key` returns the last of equal elements.
         found.into_iter().rev().max_by_key(specificity)
     }
 
-    /// Searches the hostless rules. `candidates` are the rules whose literal prefix matches the
-    /// path, the most specific first. Their namespaces are searched in that order.
+    /// Searches the rules that name no host, which are indexed under the host `ANY`. `candidates`
+    /// are the rules whose literal prefix matches the path, the most specific first. Their
+    /// namespaces are searched in that order.
     pub(super) fn search_hostless<'a>(
         &'a self,
         candidates: impl Iterator<Item = Claimant<'a>>,
@@ -72,6 +68,7 @@ impl Table {
         let mut searched = Vec::new();
         for candidate in candidates {
             let namespace = candidate.namespace();
+            // Without expressions, the candidate is a literal path, and so has already matched.
             if !self.has_patterns(namespace, ANY) {
                 return candidate.route(self);
             }
@@ -85,6 +82,8 @@ impl Table {
         None
     }
 
+    /// Tries every rule of one namespace on a host, and returns the matching rule with the highest
+    /// [`precedence`]. `search_host` and `search_hostless` both call it for each namespace.
     fn search(
         &self,
         namespace: &str,
@@ -94,21 +93,18 @@ impl Table {
     ) -> Option<Route<'_>> {
         let path = decoded(raw_path);
         let mut best: Option<Route<'_>> = None;
-        for claimant in self
-            .index
-            .all(Slot::Routed(Scope::in_namespace(namespace, host)))
-        {
-            for item in claimant
-                .rules
-                .items
-                .iter()
-                .filter(|item| *item.host == *host)
-            {
+        // The index has the namespace's Ingresses that have any path on the host.
+        let slot = Slot::Routed(Scope::in_namespace(namespace, host));
+        for ingress in self.index.all(slot) {
+            let items = ingress.rules.items.iter();
+            for item in items.filter(|item| *item.host == *host) {
+                // Spend no CPU time on a rule that cannot win.
                 if best.is_some_and(|best| precedence(item) <= precedence(best.item)) {
                     continue;
                 }
                 let matches = match &item.kind {
                     Kind::Exact(text, _) => Ok(path.eq_ignore_ascii_case(&decoded(text))),
+                    // A prefix must end at a segment boundary.
                     Kind::Prefix(text, _) => Ok(starts_with(&path, text)
                         && path
                             .get(decoded(text).len())
@@ -118,20 +114,24 @@ impl Table {
                         .map(|groups| groups.is_some()),
                     _ => Ok(false),
                 };
-                if matches != Ok(false) {
-                    let refusal = matches.err();
-                    best = Route::new(self, claimant.rules, item)
-                        .map(|route| Route { refusal, ..route });
-                }
+                let refusal = match matches {
+                    Ok(false) => continue,
+                    Ok(true) => None,
+                    // If an expression cannot be evaluated, the rule counts as matched, and its
+                    // route refuses the request.
+                    Err(refusal) => Some(refusal),
+                };
+                best =
+                    Route::new(self, ingress.rules, item).map(|route| Route { refusal, ..route });
             }
         }
         best
     }
 }
 
-/// The sort key of a rule within a namespace. The highest key wins, and the oldest rule wins a tie.
-/// An exact path beats any other kind, and then a longer path beats a shorter one. The length of a
-/// prefix includes a trailing slash.
+/// The sort key of a rule within a namespace: whether it is exact, the length of its path, and the
+/// path. The highest key wins, and the oldest rule wins a tie. The length of a prefix includes a
+/// trailing slash, so the prefix `/api` has the length 5, and the expression `/a.*` has 4.
 fn precedence(item: &Item) -> (bool, usize, &str) {
     match &item.kind {
         Kind::Exact(text, _) => (true, 0, text),
@@ -139,11 +139,9 @@ fn precedence(item: &Item) -> (bool, usize, &str) {
         Kind::Prefix(text, _) => (false, decoded(text).len() + 1, text),
         Kind::Pattern(pattern, _) => {
             let text = &*pattern.text;
-            (
-                false,
-                decoded(text).len() + usize::from(is_literal(text) && !text.ends_with('/')),
-                text,
-            )
+            // An expression that is plain text gets the same length as the equal prefix.
+            let counts_slash = is_literal(text) && !text.ends_with('/');
+            (false, decoded(text).len() + usize::from(counts_slash), text)
         }
         _ => (false, 0, ""),
     }

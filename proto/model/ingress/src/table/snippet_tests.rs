@@ -60,23 +60,29 @@ fn snippets_respond_and_rewrite_as_in_nginx() {
     // Each case is a snippet, the request's path and query, and the result of `outcome`.
     #[rustfmt::skip] // a table
     let cases = [
+        // No spelling of a path bypasses a `location`.
         (HIDDEN, "/configure", "web /configure"), (HIDDEN, "//%43onfig%2fa", "403"), (HIDDEN, "/config;a/b", "403"),
         (HIDDEN, "/lib%5Cb", "403"), (HIDDEN, "/lib/a", "a\n"), (HIDDEN, "/a%0a", "LineBreak"),
+        // The client is allowed, but the `location` has no backend.
         ("location /a { allow 192.0.2.0/24; deny all; }", "/ab", "404"),
         ("location =/a { internal; }", "/a/", "web /a/"),
+        // The first matching `allow` or `deny` decides.
         ("allow 192.0.2.1; deny all;", "/", "web /"),
         ("allow 10.0.0.0/8; deny all;", "/", "403"),
         ("deny all; location /a { allow all; rewrite ^ /b last; }", "/a", "403"),
         ("location = /dav { return 301 $scheme://${host}/a; }", "/dav", "301 https://a/a"),
+        // The status 444, on which nginx closes the connection, becomes 403.
         ("if ($request_uri ~ ^/admin) { return 444; }", "//%61dmin", "403"),
         ("if ( $uri ~ '^/old/(.*)' ) { return 308 /$1; }", "/old/a%0d", "308 https://a/a%0D"),
         ("if ($http_x_a ~ bot) { set $b 1; } if ($b) { return 410; }", "/", "410"),
         ("if ($arg_a != \"\") { return 410; }", "/", "web /"),
         ("if ($arg_a) { return 410; }", "/?A=1", "410"),
+        // A rewrite must not evade the rate limit of another Ingress.
         ("rewrite ^/x /limited;", "/x", "Closed"),
         ("rewrite ^(/a)$ $1/ permanent;", "/a?q", "301 https://a/a/?q"),
         ("rewrite ^/a /b?c last; rewrite ^/a /d;", "/a?q", "web /b?c&q"),
         ("rewrite ^/v2/([^\\/]*) /other/$1;", "/v2/a", "other /other/a"),
+        // Nor must it evade an access restriction.
         ("rewrite ^/x/(.*) /$1;", "/x/private", "Closed"),
         ("rewrite ^/x/(.*) /$1; location /b { deny all; }", "/x/b", "403"),
         ("gzip on; server_tokens off; add_header A $upstream_addr;", "/", "web /"),
@@ -124,6 +130,7 @@ fn an_unsupported_or_oversized_snippet_refuses_requests() {
         (&"if ($1) {".repeat(1000), "Closed", "too deeply"), (&"rewrite a b;".repeat(33), "Closed", "limit of 32"),
         (&"deny all;".repeat(2000), "Closed", "16 KiB"), (&"add_header A b;".repeat(129), "TooCostly", ""),
         ("rewrite ^ /a break; location = / { deny all; }", "403", ""),
+        // The snippet expands to too much text, rewrites forever, or ends that loop with `break`.
         (&growing, "TooCostly", ""), ("rewrite (.*) /a$1;", "500", ""), ("rewrite (.*) /a$1 break;", "web /a/", ""),
     ];
     for (snippet, expected, why) in cases {
@@ -146,18 +153,19 @@ fn headers(lines: &str) -> HeaderMap {
 
 #[test]
 fn headers_are_edited() {
+    /// In place of a status, this selects the headers of the request.
+    const REQUEST: u16 = 0;
     #[rustfmt::skip] // a table
     let cases = [
         // Each case has a snippet (which ends in `;`) or annotations, a status, and the headers
-        // before and after the edits. Status 0 tests the request's headers, and any other status
-        // tests those of a response. `|` separates annotations and headers.
+        // before and after the edits. `|` separates annotations and headers.
         ("more_set_headers 'A: $req_id' \"B: c;\nd\"; more_clear_headers C;", 500, "a: 1|c: 1", "a: id|b: c; d"),
         ("add_header A 2; add_header B 2; proxy_hide_header B;", 200, "a: 1|b: 1", "a: 1|a: 2|b: 2"),
         ("add_header A 1; add_header B 1 always; add_header Content-Length 1 always;", 404, "", "b: 1"),
         ("if ($host) { add_header A inner; } add_header B outer;", 200, "", "a: inner"),
-        ("proxy_set_header X-User ''; proxy_set_header Connection upgrade;", 0, "x-user: a|x_user: a", ""),
-        ("proxy_set_header Host 'a b'; proxy_set_header A $server_port;", 0, "host: a", "host: a|a: 8443"),
-        ("upstream-vhost=$service_name.$namespace:$service_port", 0, "host: a", "host: web.n:80"),
+        ("proxy_set_header X-User ''; proxy_set_header Connection upgrade;", REQUEST, "x-user: a|x_user: a", ""),
+        ("proxy_set_header Host 'a b'; proxy_set_header A $server_port;", REQUEST, "host: a", "host: a|a: 8443"),
+        ("upstream-vhost=$service_name.$namespace:$service_port", REQUEST, "host: a", "host: web.n:80"),
         ("proxy-redirect-from=http://b/|proxy-redirect-to=https://$host/", 302, "location: http://b/c|refresh: 1; url=http://b/", "location: https://a.test/c|refresh: 1; url=https://a.test/"),
         ("proxy-redirect-from=/|proxy-redirect-to=/a/|temporal-redirect=/a/", 302, "location: /a/", "location: /a/"),
         ("proxy-cookie-path=/ /app/|proxy-cookie-domain=b $host", 200, "set-cookie: path=/; Path=/c; Domain=.B", "set-cookie: path=/; Path=/app/c; Domain=a.test"),
@@ -170,11 +178,8 @@ fn headers_are_edited() {
         .0;
     for (given, status, before, after) in cases {
         let snippet = format!("configuration-snippet={given}");
-        let annotations = if given.ends_with(';') {
-            &snippet
-        } else {
-            given
-        };
+        let is_snippet = given.ends_with(';');
+        let annotations = if is_snippet { &snippet } else { given };
         let table = Table::build(&[ingress(
             "n/1",
             &Vec::from_iter(annotations.split('|')),
@@ -186,9 +191,10 @@ fn headers_are_edited() {
             .edits(&Variables::of(&head))
             .unwrap();
         let mut found = headers(before);
-        match StatusCode::from_u16(status) {
-            Ok(status) => edits.response(status, &mut found),
-            Err(_) => edits.request(&mut found),
+        if status == REQUEST {
+            edits.request(&mut found);
+        } else {
+            edits.response(StatusCode::from_u16(status).unwrap(), &mut found);
         }
         assert_eq!(found, headers(after), "{given}");
     }

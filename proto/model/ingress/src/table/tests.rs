@@ -60,8 +60,10 @@ fn hosts_and_paths() {
         ("a.test/aaa/bbbccc", "root"),
         ("a.test/AAA/bbb", "root"),
         ("a.test/é/éééééé", "specific"),
+        // A host with rules of its own does not fall back to the wildcard.
         ("b.test/only/", "404"),
         ("c.test/", "wildcard"),
+        // A wildcard matches exactly one label.
         ("d.c.test/", "404"),
         ("test/", "404"),
         ("d.c.test/any/thing", "any"),

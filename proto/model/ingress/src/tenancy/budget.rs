@@ -60,20 +60,26 @@ pub fn cost(ingress: &Ingress) -> usize {
 pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usize> {
     let spec = new.spec.as_ref().filter(|_| is_ours(new))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
-    let rules_within = |room: usize| totals(new, spec, rules).position(|total| total > room);
     let free = BUDGET.saturating_sub(others);
-    let limit = rules_within(free)?;
-    // Newer releases annotate each host and path with a *rank*, the revision that added it. Without
-    // that annotation, the rank is the creation time, which identifies an Ingress from before
-    // budgets.
-    let predates_budgets = |old: &&Ingress| {
-        let mut ranks = claims::ranks(old).into_values();
-        ranks.any(|rank| rank == claims::created(old))
-    };
-    match old.filter(predates_budgets).map(cost) {
-        Some(old_cost) if old_cost > free => rules_within(old_cost),
-        _ => Some(limit),
+    // The index of the first rule that does not fit is also the number of rules that fit.
+    let first_rule_over = |room: usize| totals(new, spec, rules).position(|total| total > room);
+    let fitting_rules = first_rule_over(free)?;
+    if let Some(old) = old
+        && predates_budgets(old)
+    {
+        let old_cost = cost(old);
+        if old_cost > free {
+            return first_rule_over(old_cost);
+        }
     }
+    Some(fitting_rules)
+}
+
+/// Whether the Ingress was stored by a release without budgets. Later releases record a *rank* for
+/// each host: the revision that added it. Without that record, the rank is the creation time.
+fn predates_budgets(ingress: &Ingress) -> bool {
+    let mut ranks = claims::ranks(ingress).into_values();
+    ranks.any(|rank| rank == claims::created(ingress))
 }
 
 /// The running total of the cost after each rule. An Ingress without rules yields one total.
@@ -83,40 +89,63 @@ fn totals<'a>(
     rules: &'a [IngressRule],
 ) -> impl Iterator<Item = usize> + use<'a> {
     let mut backends = ChargedBackends::default();
-    let default = spec.default_backend.as_ref();
-    let mut total = base_cost(ingress, spec) + default.map_or(0, |backend| backends.cost(backend));
-    let keys = || {
-        ingress
-            .metadata
-            .annotations
-            .iter()
-            .flatten()
-            .map(|(key, _)| key)
-    };
-    let is_annotated = keys().any(|key| foreign::is_foreign(key));
-    let has_patterns = keys().any(|key| {
-        matches!(
-            key.strip_prefix(NGINX),
-            Some("use-regex" | "rewrite-target")
-        )
+    let mut total = base_cost(ingress, spec);
+    if let Some(backend) = &spec.default_backend {
+        total += backends.charge(backend);
+    }
+    let surcharges = PathSurcharges::of(ingress);
+    let total_without_rules = rules.is_empty().then_some(total);
+    let total_after_each_rule = rules.iter().map(move |rule| {
+        total += rule_cost(rule, &surcharges, &mut backends);
+        total
     });
-    let without_rules = rules.is_empty().then_some(total);
-    without_rules
-        .into_iter()
-        .chain(rules.iter().map(move |rule| {
-            total += HOST_COST + rule.host.as_ref().map_or(0, String::len);
-            for path in rule.http.iter().flat_map(|http| &http.paths) {
-                let text = path.path.as_deref().unwrap_or_default();
-                let segments = text.bytes().filter(|byte| *byte == b'/').count();
-                total +=
-                    PATH_COST + text.len() + segments * SEGMENT_COST + backends.cost(&path.backend);
-                if is_annotated {
-                    let is_regex = has_patterns && !is_literal(text) || looks_like_regex(text);
-                    total += ANNOTATED_PATH_COST + if is_regex { REGEX_COST } else { 0 };
-                }
-            }
-            total
-        }))
+    total_without_rules.into_iter().chain(total_after_each_rule)
+}
+
+/// The cost of a rule's host and paths, and of its backends that are not in `backends` yet.
+fn rule_cost<'a>(
+    rule: &'a IngressRule,
+    surcharges: &PathSurcharges,
+    backends: &mut ChargedBackends<'a>,
+) -> usize {
+    let mut total = HOST_COST + rule.host.as_ref().map_or(0, String::len);
+    for path in rule.http.iter().flat_map(|http| &http.paths) {
+        let text = path.path.as_deref().unwrap_or_default();
+        let segments = text.bytes().filter(|byte| *byte == b'/').count();
+        total += PATH_COST + text.len() + segments * SEGMENT_COST;
+        total += surcharges.for_path(text);
+        total += backends.charge(&path.backend);
+    }
+    total
+}
+
+/// The properties of an Ingress's annotations that make its paths more expensive.
+struct PathSurcharges {
+    has_foreign_annotation: bool,
+    enables_regexes: bool,
+}
+
+impl PathSurcharges {
+    fn of(ingress: &Ingress) -> Self {
+        let annotations = &ingress.metadata.annotations;
+        let keys = || annotations.iter().flatten().map(|(key, _)| key);
+        Self {
+            has_foreign_annotation: keys().any(|key| foreign::is_foreign(key)),
+            enables_regexes: keys()
+                .filter_map(|key| key.strip_prefix(NGINX))
+                .any(|name| matches!(name, "use-regex" | "rewrite-target")),
+        }
+    }
+
+    fn for_path(&self, path: &str) -> usize {
+        if !self.has_foreign_annotation {
+            0
+        } else if (self.enables_regexes && !is_literal(path)) || looks_like_regex(path) {
+            ANNOTATED_PATH_COST + REGEX_COST
+        } else {
+            ANNOTATED_PATH_COST
+        }
+    }
 }
 
 /// The cost of the Ingress itself, its annotations and its `tls` entries.
@@ -128,11 +157,10 @@ fn base_cost(ingress: &Ingress, spec: &IngressSpec) -> usize {
             total += ANNOTATION_COST + ANNOTATION_BYTE_COST * (key.len() + value.len());
         } else if foreign::is_foreign(key) {
             total += FOREIGN_ANNOTATION_COST + ANNOTATION_BYTE_COST * (key.len() + value.len());
-            total += if key.ends_with("-pattern") {
-                REGEX_COST
-            } else {
-                0
-            };
+            // The value of an annotation named `*-pattern` is a regular expression.
+            if key.ends_with("-pattern") {
+                total += REGEX_COST;
+            }
         }
     }
     for tls in spec.tls.iter().flatten() {
@@ -143,12 +171,14 @@ fn base_cost(ingress: &Ingress, spec: &IngressSpec) -> usize {
     total
 }
 
-/// The backends that an Ingress has already been charged for.
+/// The backends that an Ingress has already been charged for, by Service name, port number and
+/// port name.
 #[derive(Default)]
 struct ChargedBackends<'a>(HashSet<(&'a str, Option<i32>, Option<&'a str>)>);
 
 impl<'a> ChargedBackends<'a> {
-    fn cost(&mut self, backend: &'a IngressBackend) -> usize {
+    /// Records the backend and returns its cost, which is 0 if it was charged before.
+    fn charge(&mut self, backend: &'a IngressBackend) -> usize {
         let Some(service) = &backend.service else {
             return 0;
         };
@@ -191,6 +221,7 @@ mod tests {
             (3, None, leaving(1) + 1, Some(0)),
             (0, None, leaving(0), None),
             (0, None, 2 * BUDGET, Some(0)),
+            // Only an Ingress of an older release may keep a cost that exceeds the budget.
             (3, Some(&current), leaving(1), Some(1)),
             (3, Some(&older), 2 * BUDGET, None),
             (5, Some(&older), 2 * BUDGET, Some(3)),
@@ -214,8 +245,9 @@ mod tests {
             ("default-backend", "web"),
         ] {
             let key = format!("{NGINX}{name}");
-            // This leaves exactly what the Ingress cost in release 0.4.
-            let others = BUDGET - 4069 - 12 * (key.len() + value.len());
+            // Release 0.4 charged 12 for each byte of the annotation, and 4069 for everything else.
+            let cost_in_0_4 = 4069 + 12 * (key.len() + value.len());
+            let others = BUDGET - cost_in_0_4;
             let mut ingress: Ingress = serde_json::from_value(json!({"spec": spec})).unwrap();
             ingress.metadata.annotations = Some([(key, value.to_owned())].into());
             assert_eq!(limit(&ingress, None, others), None, "{name}");

@@ -74,6 +74,7 @@ impl<'a> Claim<'a> {
     }
 }
 
+/// The claims of the served rules, in the sorted order in which the annotation lists their ranks.
 fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
     let mut claims = BTreeSet::new();
     // `served::part` returns the spec and those of its rules that the proxy serves.
@@ -88,11 +89,15 @@ fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
                 let paths = rule.http.iter().flat_map(|http| &http.paths);
                 claims.extend(paths.map(Claim::of_path));
             }
-            host => _ = claims.insert(Claim::Host(host)),
+            host => {
+                claims.insert(Claim::Host(host));
+            }
         }
     }
     if has_hostless {
-        claims.extend(spec.default_backend.as_ref().map(|_| Claim::DefaultBackend));
+        if spec.default_backend.is_some() {
+            claims.insert(Claim::DefaultBackend);
+        }
         // Rules without a host also serve the hosts that only `tls` names.
         claims.extend(certificates(spec).keys().map(|host| match *host {
             "" => Claim::DefaultCertificate,
@@ -111,7 +116,7 @@ pub(crate) fn created(ingress: &Ingress) -> Rank {
 /// ranks, all claims rank by the Ingress's creation time.
 pub(crate) fn ranks(ingress: &Ingress) -> BTreeMap<Claim<'_>, Rank> {
     let claims = claims(ingress);
-    let recorded = recorded(ingress, claims.len());
+    let recorded = recorded_ranks(ingress, claims.len());
     let ranks = recorded.unwrap_or_else(|| vec![created(ingress); claims.len()]);
     claims.into_iter().zip(ranks).collect()
 }
@@ -139,14 +144,14 @@ pub(crate) fn alias_ranks(ingress: &Ingress) -> BTreeMap<String, Rank> {
 
 /// Parses the annotation into its runs, each a rank and a count.
 fn runs(ingress: &Ingress) -> Option<Vec<(Rank, usize)>> {
-    let revision = ingress.metadata.resource_version.as_deref();
-    let revision = revision.and_then(|text| text.parse().ok());
+    let resource_version = ingress.metadata.resource_version.as_deref();
+    let latest_write = resource_version.and_then(|text| text.parse().ok());
     let parse = |run: &str| {
         let (rank, count) = run.split_once('x')?;
         let rank = match rank.split_at_checked(1)? {
             ("r", revision) => Rank::Revision(revision.parse().ok()?),
             ("t", second) => Rank::Created(second.parse().ok()?),
-            _ if rank == NEW => Rank::Revision(revision.unwrap_or(u64::MAX)),
+            _ if rank == NEW => latest_write.map_or(Rank::LAST, Rank::Revision),
             _ => return None,
         };
         Some((rank, count.parse().ok()?))
@@ -158,14 +163,16 @@ fn runs(ingress: &Ingress) -> Option<Vec<(Rank, usize)>> {
 }
 
 /// Expands the annotation's runs into one rank for each claim. Returns `None` unless there are
-/// exactly `claims` ranks.
-fn recorded(ingress: &Ingress, claims: usize) -> Option<Vec<Rank>> {
+/// exactly `claim_count` ranks.
+fn recorded_ranks(ingress: &Ingress, claim_count: usize) -> Option<Vec<Rank>> {
     let mut ranks = Vec::new();
     for (rank, count) in runs(ingress)? {
-        let count = Some(count).filter(|count| *count <= claims - ranks.len())?;
+        if count > claim_count - ranks.len() {
+            return None;
+        }
         ranks.extend(repeat_n(rank, count));
     }
-    (ranks.len() == claims).then_some(ranks)
+    (ranks.len() == claim_count).then_some(ranks)
 }
 
 /// Whether the annotation still has the placeholder `new`, or lacks the rank of an alias. The next
@@ -177,7 +184,13 @@ pub fn has_new(ingress: &Ingress) -> bool {
 }
 
 /// Writes the annotation on `new`, overwriting what the client sent. The claims of `old` keep their
-/// ranks. A new claim gets the rank that `inherited` returns, or else the revision of this write.
+/// ranks. A new claim gets the rank that `inherited` returns, or else the revision of this write:
+///
+/// ```text
+/// revision 5 creates the Ingress with a.test:  newx1
+/// revision 9 adds b.test:                      r5x1,newx1
+/// any later write:                             r5x1,r9x1
+/// ```
 pub fn record(
     new: &mut Ingress,
     old: Option<&Ingress>,
@@ -186,30 +199,42 @@ pub fn record(
     let old_aliases = old.map(alias_ranks).unwrap_or_default();
     let aliases = served_aliases(new);
     let mut old_ranks = old.map(ranks).unwrap_or_default();
+    // A host keeps its rank when it changes between an alias and a rule's host.
     old_ranks.extend(
         old_aliases
             .iter()
             .map(|(host, rank)| (Claim::Host(host), *rank)),
     );
-    let mut rank = |claim| old_ranks.get(&claim).copied().or_else(|| inherited(claim));
-    let ranks = Vec::from_iter(claims(new).into_iter().map(&mut rank));
-    let of_aliases = Vec::from_iter(aliases.keys().map(|host| (rank(Claim::Host(host)), 0)));
+    // `None` stands for the revision of this write.
+    let mut rank_of = |claim| old_ranks.get(&claim).copied().or_else(|| inherited(claim));
+    let ranks = Vec::from_iter(claims(new).into_iter().map(&mut rank_of));
+    let alias_runs = Vec::from_iter(aliases.keys().map(|host| (rank_of(Claim::Host(host)), 0)));
     // The annotation is omitted if all ranks are the creation time, which is the default.
     let is_implied = aliases.is_empty() && ranks.iter().all(|rank| *rank == Some(created(new)));
-    let annotations = &mut new.metadata.annotations;
     if is_implied {
-        annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
+        remove_annotation(new);
         return;
     }
     let runs = ranks.chunk_by(PartialEq::eq).map(|run| (run[0], run.len()));
-    let runs = runs.chain(of_aliases).map(|(rank, count)| match rank {
+    let runs = runs.chain(alias_runs).map(|(rank, count)| match rank {
         Some(Rank::Revision(revision)) => format!("r{revision}x{count}"),
         Some(Rank::Created(second)) => format!("t{second}x{count}"),
         None => format!("{NEW}x{count}"),
     });
     let text = Vec::from_iter(runs).join(",");
-    let annotations = annotations.get_or_insert_default();
+    let annotations = new.metadata.annotations.get_or_insert_default();
     annotations.insert(ANNOTATION.to_owned(), text);
+}
+
+/// Removes the annotation, and then the map of annotations if that has left it empty.
+fn remove_annotation(ingress: &mut Ingress) {
+    let Some(annotations) = &mut ingress.metadata.annotations else {
+        return;
+    };
+    let removed = annotations.remove(ANNOTATION);
+    if removed.is_some() && annotations.is_empty() {
+        ingress.metadata.annotations = None;
+    }
 }
 
 #[cfg(test)]
@@ -257,6 +282,7 @@ mod tests {
                 (Claim::DefaultCertificate, Rank::Revision(8)),
             ]
         );
+        // The Ingress has six claims. Each annotation has another number of ranks, or is malformed.
         for text in ["r1x5", "r1x7", "r1x99999999999999", "éx6", "x6", ""] {
             ingress.metadata.annotations = Some([(ANNOTATION.into(), text.into())].into());
             let by_age = |rank| rank == Rank::Created(1_767_225_600);

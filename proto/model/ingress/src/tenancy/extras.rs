@@ -44,9 +44,11 @@ pub fn record(ingress: &mut Ingress, others: usize) {
     if is_exceeded {
         let annotations = annotations.get_or_insert_default();
         annotations.insert(served::EXTRAS_DISABLED.to_owned(), "true".to_owned());
-    } else {
-        // Remove the annotation, and then the map if it is left empty.
-        annotations.take_if(|all| all.remove(served::EXTRAS_DISABLED).is_some() && all.is_empty());
+    } else if let Some(all) = annotations {
+        let was_disabled = all.remove(served::EXTRAS_DISABLED).is_some();
+        if was_disabled && all.is_empty() {
+            *annotations = None;
+        }
     }
 }
 

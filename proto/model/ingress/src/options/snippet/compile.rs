@@ -1,5 +1,10 @@
 //! Compiles the parsed directives of a snippet, which is the nginx configuration in an Ingress's
 //! `server-snippet` or `configuration-snippet` annotation.
+//!
+//! `Compiler::block` compiles a list of directives into a `Block`, and calls itself for the content
+//! of `location` and `if`. It passes every other directive to `Compiler::directive`. A block keeps
+//! its header edits, its `allow` and `deny` list, and its locations apart from its *steps*
+//! (`return`, `rewrite`, `set` and `if`), which run in order.
 
 use std::net::IpAddr;
 
@@ -42,8 +47,9 @@ impl Snippet {
             variables: RULE_VARIABLES.map(String::from).into(),
             expressions: 0,
         };
+        let is_outermost = true;
         Ok(Self {
-            block: compiler.block(&directives, true)?,
+            block: compiler.block(&directives, is_outermost)?,
             text: text.into(),
             uses_request_id: text.contains("req_id") || text.contains("request_id"),
             ..compiler.snippet
@@ -64,13 +70,12 @@ impl Compiler {
             match (&words[..], &directive.block) {
                 (["location", arguments @ ..], Some(inner)) if is_outermost => {
                     let location = self.location(arguments).map_err(explain)?;
-                    block.locations.push((location, self.block(inner, false)?));
+                    block.locations.push((location, self.nested_block(inner)?));
                 }
                 (["if", arguments @ ..], Some(inner)) => {
                     let condition = self.condition(arguments).map_err(explain)?;
-                    block
-                        .steps
-                        .push(Step::If((condition, self.block(inner, false)?).into()));
+                    let body = self.nested_block(inner)?;
+                    block.steps.push(Step::If((condition, body).into()));
                 }
                 (_, Some(_)) => return Err(explain(UNSUPPORTED)),
                 (_, None) => self.directive(&words, &mut block).map_err(explain)?,
@@ -84,6 +89,13 @@ impl Compiler {
         Ok(block)
     }
 
+    fn nested_block(&mut self, directives: &[Directive]) -> Result<Block, String> {
+        let is_outermost = false;
+        self.block(directives, is_outermost)
+    }
+
+    /// Compiles a directive without a block. An unsupported directive is an error, unless it is
+    /// known not to restrict access.
     fn directive(&mut self, words: &[&str], block: &mut Block) -> Parsed<()> {
         if let Some(edits) = headers::request_edits(words, &self.variables) {
             // In ingress-nginx, `proxy_set_header` has no effect in a `server-snippet`. Every
@@ -97,17 +109,19 @@ impl Compiler {
             return Ok(());
         }
         if let Some(edits) = headers::response_edits(words, &self.variables) {
-            block.headers.extend(
-                edits
-                    .inspect_err(|_| self.ignore(words))
-                    .unwrap_or_default(),
-            );
+            // An unsupported edit of a response header is ignored with a warning. For a request
+            // header, above, it is an error, because the backend may trust that header.
+            match edits {
+                Ok(edits) => block.headers.extend(edits),
+                Err(_) => self.ignore(words),
+            }
             return Ok(());
         }
         match *words {
             [verb @ ("allow" | "deny"), clients] => {
                 block.access.push((verb == "allow", range(clients)?))
             }
+            // Clients cannot reach an `internal` location, so the 404 precedes all other steps.
             ["internal"] => block.steps.insert(0, self.response("404", "")?),
             ["return", url] if url.contains("://") => block.steps.push(self.response("302", url)?),
             ["return", status] => block.steps.push(self.response(status, "")?),
@@ -171,16 +185,12 @@ impl Compiler {
             ["permanent"] => Flag::Redirect(StatusCode::MOVED_PERMANENTLY),
             _ => return Err(UNSUPPORTED),
         };
-        Ok(Step::Rewrite(
-            (
-                self.search("~", expression)?,
-                Rewrite::parse(target, &self.variables)?,
-            )
-                .into(),
-            flag,
-        ))
+        let search = self.search("~", expression)?;
+        let replacement = Rewrite::parse(target, &self.variables)?;
+        Ok(Step::Rewrite((search, replacement).into(), flag))
     }
 
+    /// Compiles `set $variable value`. The step refers to the variable by its index in `variables`.
     fn set(&mut self, variable: &str, value: &str) -> Parsed<Step> {
         let name = variable.strip_prefix('$').ok_or(UNSUPPORTED)?;
         // Reject ingress-nginx's own variables, which choose the backend and the authentication
@@ -213,8 +223,11 @@ impl Compiler {
     fn location(&mut self, arguments: &[&str]) -> Parsed<Location> {
         let (modifier, text) = match *arguments {
             [modifier, text] => (modifier, text),
+            // The modifier is missing, as in `/a`, or is attached to the text, as in `=/a`.
             [joined] => {
-                joined.split_at(joined.len() - joined.trim_start_matches(['=', '~', '*']).len())
+                let text = joined.trim_start_matches(['=', '~', '*']);
+                let modifier = &joined[..joined.len() - text.len()];
+                (modifier, text)
             }
             _ => return Err(UNSUPPORTED),
         };
@@ -260,10 +273,16 @@ impl Compiler {
 /// attached to its neighbour.
 fn without_parentheses<'a>(arguments: &[&'a str]) -> Option<Vec<&'a str>> {
     let (first, rest) = arguments.split_first()?;
-    let mut words = Vec::from_iter(Some(first.strip_prefix('(')?).filter(|word| !word.is_empty()));
+    let first = first.strip_prefix('(')?;
+    let mut words: Vec<&'a str> = Vec::new();
+    if !first.is_empty() {
+        words.push(first);
+    }
     words.extend(rest);
     let last = words.pop()?.strip_suffix(')')?;
-    words.extend(Some(last).filter(|word| !word.is_empty()));
+    if !last.is_empty() {
+        words.push(last);
+    }
     Some(words)
 }
 

@@ -25,8 +25,9 @@ pub(super) fn request_edits(words: &[&str], variables: &[String]) -> Option<Edit
         };
         Ok(Edit::Request(name, value(text, variables)?))
     };
-    let is_for_upgrades =
-        |name: &str| ["connection", "upgrade"].contains(&&*name.to_ascii_lowercase());
+    let is_for_upgrades = |name: &str| {
+        name.eq_ignore_ascii_case("connection") || name.eq_ignore_ascii_case("upgrade")
+    };
     Some(match words {
         // The proxy controls `Connection` and `Upgrade` itself, so these edits are ignored.
         ["proxy_set_header", name, _] if is_for_upgrades(name) => Ok(Vec::new()),
@@ -34,11 +35,12 @@ pub(super) fn request_edits(words: &[&str], variables: &[String]) -> Option<Edit
             set((name, text)).map(|edit| vec![edit])
         }
         ["more_set_input_headers", lines @ ..] => {
-            lines.iter().map(|line| set(split(line))).collect()
+            lines.iter().map(|line| set(name_and_value(line))).collect()
         }
-        ["more_clear_input_headers", lines @ ..] => {
-            lines.iter().map(|line| set((split(line).0, ""))).collect()
-        }
+        ["more_clear_input_headers", lines @ ..] => lines
+            .iter()
+            .map(|line| set(with_empty_value(line)))
+            .collect(),
         _ => return None,
     })
 }
@@ -56,10 +58,15 @@ pub(super) fn response_edits(words: &[&str], variables: &[String]) -> Option<Edi
     };
     let edit = match *words {
         ["more_set_headers", ref lines @ ..] => {
-            return Some(lines.iter().map(|line| set(split(line))).collect());
+            return Some(lines.iter().map(|line| set(name_and_value(line))).collect());
         }
         ["more_clear_headers", ref lines @ ..] => {
-            return Some(lines.iter().map(|line| set((split(line).0, ""))).collect());
+            return Some(
+                lines
+                    .iter()
+                    .map(|line| set(with_empty_value(line)))
+                    .collect(),
+            );
         }
         ["add_header", name, text] => add(name, text, false),
         ["add_header", name, text, "always"] => add(name, text, true),
@@ -74,7 +81,12 @@ pub(super) fn response_edits(words: &[&str], variables: &[String]) -> Option<Edi
     Some(edit.map(|edit| vec![edit]))
 }
 
-fn split(line: &str) -> (&str, &str) {
+fn with_empty_value(line: &str) -> (&str, &str) {
+    let (name, _) = name_and_value(line);
+    (name, "")
+}
+
+fn name_and_value(line: &str) -> (&str, &str) {
     line.split_once(':').unwrap_or((line, ""))
 }
 

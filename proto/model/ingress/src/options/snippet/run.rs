@@ -3,6 +3,13 @@
 //! A backend might interpret a path in several ways, for example with `%2F` as a slash. Each such
 //! interpretation of the path gets its own [`Run`]. A *rule* is an Ingress rule. All text that is
 //! matched or copied is charged to the request's [`CpuBudget`].
+//!
+//! The entry points are `server_snippet` and `rule_snippet`. They use these methods:
+//!
+//! - `run_block` applies a block's `allow` and `deny` list, runs its *steps* (`return`, `rewrite`,
+//!   `set` and `if`), and adds its header edits. An `if` calls `run_block` again.
+//! - `select_location` finds the `location` block for the current path.
+//! - `locations` runs that block, and turns its result into a response or a new routing.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{CpuBudget, Search};
@@ -16,6 +23,16 @@ use crate::options::template::{CAPTURE_GROUPS, Template, Variables};
 
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;
+/// The minimum length with which `select_location` considers every prefix.
+const ANY_LENGTH: usize = 0;
+
+/// The kind of text that a regular expression is matched against.
+#[derive(Clone, Copy)]
+enum Input {
+    /// A percent-decoded path. Its groups are encoded again before they are stored.
+    DecodedPath,
+    Verbatim,
+}
 
 /// The values of [`RULE_VARIABLES`], the built-in variables that describe the rule and the request.
 pub(crate) type Values = [String; RULE_VARIABLES.len()];
@@ -38,7 +55,8 @@ pub(crate) struct Run<'a> {
     cpu_budget: &'a mut CpuBudget,
     /// The path and the query that the client sent, as this run interprets them.
     sent: &'a str,
-    /// The capture groups of the last match, followed by the values of the variables.
+    /// The values for templates: `$0` to `$9` of the last match, then the [`RULE_VARIABLES`], and
+    /// then the variables that `set` has defined.
     values: Vec<String>,
     /// The path and query after a `rewrite`, if there was one.
     pub target: Option<String>,
@@ -82,46 +100,53 @@ impl<'a> Run<'a> {
     pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
         // Forget the variables that an earlier snippet has defined with `set`.
         self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
-        if self.location(&snippet.block, 0)?.is_none() {
-            return self.block(&snippet.block);
+        if self.select_location(&snippet.block, ANY_LENGTH)?.is_none() {
+            return self.run_block(&snippet.block);
         }
-        self.enter(&snippet.block, &[])?;
+        // The outer block's `allow`, `deny` and headers still apply, but none of its steps.
+        self.run_block_with_steps(&snippet.block, &[])?;
         Ok(self.locations(snippet, "")?.unwrap_or(Flow::Continue))
     }
 
-    /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as `rule`,
-    /// the path of the matched rule.
-    pub fn server_snippet(&mut self, snippet: &Snippet, rule: &str) -> Result<Flow, Refusal> {
+    /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as
+    /// `rule_path`, the path of the matched rule.
+    pub fn server_snippet(&mut self, snippet: &Snippet, rule_path: &str) -> Result<Flow, Refusal> {
         self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
-        let flow = self.block(&snippet.block)?;
+        let flow = self.run_block(&snippet.block)?;
         if matches!(flow, Flow::Respond(..)) {
             return Ok(flow);
         }
-        Ok(self.locations(snippet, rule)?.unwrap_or(flow))
+        Ok(self.locations(snippet, rule_path)?.unwrap_or(flow))
     }
 
     /// Runs the snippet's matching location. Returns `None` if no location matches. Unless the path
-    /// was rewritten, prefix locations that are shorter than `rule`, the matched rule's path, are
-    /// ignored.
-    pub fn locations(&mut self, snippet: &Snippet, rule: &str) -> Result<Option<Flow>, Refusal> {
-        let before = self.target.clone();
-        let shortest = if before.is_some() {
+    /// was rewritten, prefix locations that are shorter than `rule_path` are ignored.
+    pub fn locations(
+        &mut self,
+        snippet: &Snippet,
+        rule_path: &str,
+    ) -> Result<Option<Flow>, Refusal> {
+        let target_before = self.target.clone();
+        let shortest = if target_before.is_some() {
             0
         } else {
-            decoded(rule).len()
+            decoded(rule_path).len()
         };
-        let Some(location) = self.location(&snippet.block, shortest)? else {
+        let Some(location) = self.select_location(&snippet.block, shortest)? else {
             return Ok(None);
         };
+        // The location inherits a denial, and its own `allow` or `deny` can override it. That
+        // result holds only for the location, so the outer value is restored afterwards.
         let was_denied = self.is_denied;
-        let flow = self.block(location)?;
+        let flow = self.run_block(location)?;
         let is_denied = std::mem::replace(&mut self.is_denied, was_denied);
         Ok(Some(match flow {
             response @ Flow::Respond(..) => response,
             _ if is_denied => Flow::Respond(StatusCode::FORBIDDEN, String::new()),
             // The location rewrote the path to one that no location matches, so route it again.
             Flow::Continue | Flow::Last
-                if self.target != before && self.location(&snippet.block, 0)?.is_none() =>
+                if self.target != target_before
+                    && self.select_location(&snippet.block, ANY_LENGTH)?.is_none() =>
             {
                 Flow::Last
             }
@@ -133,43 +158,46 @@ impl<'a> Run<'a> {
     /// Selects a location as nginx does: an exact match, then the longest prefix if it has `^~`,
     /// then the first regular expression, then the longest prefix. Prefixes of fewer than
     /// `shortest` bytes are ignored.
-    fn location<'b>(
+    fn select_location<'b>(
         &mut self,
         block: &'b Block,
         shortest: usize,
     ) -> Result<Option<&'b Block>, Refusal> {
         let path = self.path()?;
         // The longest matching prefix so far: its length, whether it has `^~`, and its block.
-        let mut longest = (shortest, false, None);
+        let mut longest_length = shortest;
+        let mut is_longest_final = false;
+        let mut longest_block = None;
         for (location, inner) in &block.locations {
             match location {
                 Location::Exact(whole) if *whole == path => return Ok(Some(inner)),
                 Location::Prefix { start, is_final }
-                    if start.len() >= longest.0 && path.starts_with(start) =>
+                    if start.len() >= longest_length && path.starts_with(start) =>
                 {
-                    longest = (start.len(), *is_final, Some(inner))
+                    longest_length = start.len();
+                    is_longest_final = *is_final;
+                    longest_block = Some(inner);
                 }
                 _ => {}
             }
         }
-        let (_, is_final, prefix) = longest;
         for (location, inner) in &block.locations {
             if let Location::Regex(search) = location
-                && !is_final
-                && self.matches(search, &path, true)?.is_some()
+                && !is_longest_final
+                && self.matches(search, &path, Input::DecodedPath)?.is_some()
             {
                 return Ok(Some(inner));
             }
         }
-        Ok(prefix)
+        Ok(longest_block)
     }
 
-    fn block(&mut self, block: &Block) -> Result<Flow, Refusal> {
-        self.enter(block, &block.steps)
+    fn run_block(&mut self, block: &Block) -> Result<Flow, Refusal> {
+        self.run_block_with_steps(block, &block.steps)
     }
 
     /// Applies a block's `allow` and `deny` directives and its headers, and runs `steps`.
-    fn enter(&mut self, block: &Block, steps: &[Step]) -> Result<Flow, Refusal> {
+    fn run_block_with_steps(&mut self, block: &Block, steps: &[Step]) -> Result<Flow, Refusal> {
         if !block.access.is_empty() {
             let client = &self.request.client;
             let first = block
@@ -181,10 +209,12 @@ impl<'a> Run<'a> {
         if block.content_type.is_some() {
             self.content_type.clone_from(&block.content_type);
         }
+        // The edits must end up in this order: the earlier ones, this block's, and then those of
+        // nested `if` blocks. But this block's headers can be expanded only after the steps have
+        // set the variables. So collect the edits of the steps separately, and append them last.
         let outer = std::mem::take(&mut self.edits);
-        let flow = self.steps(steps)?;
+        let flow = self.run_steps(steps)?;
         let inner = std::mem::replace(&mut self.edits, outer);
-        // Expand the headers after the steps, which set the variables.
         self.headers(&block.headers)?;
         self.edits.nest(inner)?;
         Ok(flow)
@@ -195,14 +225,18 @@ impl<'a> Run<'a> {
         self.edits.nest(edits)
     }
 
-    fn steps(&mut self, steps: &[Step]) -> Result<Flow, Refusal> {
+    fn run_steps(&mut self, steps: &[Step]) -> Result<Flow, Refusal> {
         for step in steps {
             let flow = match step {
                 Step::Return(status, text) => Flow::Respond(*status, self.expand(text)?),
                 Step::Rewrite(rewrite, flag) => self.rewrite(rewrite, *flag)?,
-                // A branch is a condition and its block.
-                Step::If(branch) if self.holds(&branch.0)? => self.block(&branch.1)?,
-                Step::If(_) => continue,
+                Step::If(branch) => {
+                    let (condition, block) = &**branch;
+                    if !self.holds(condition)? {
+                        continue;
+                    }
+                    self.run_block(block)?
+                }
                 Step::Set(position, text) => {
                     let position = CAPTURE_GROUPS + position;
                     self.values
@@ -224,15 +258,11 @@ impl<'a> Run<'a> {
         flag: Flag,
     ) -> Result<Flow, Refusal> {
         let path = self.path()?;
-        let Some(groups) = self.matches(search, &path, true)? else {
+        let Some(groups) = self.matches(search, &path, Input::DecodedPath)? else {
             return Ok(Flow::Continue);
         };
-        let rewritten = rewrite.apply(
-            self.request,
-            &groups,
-            self.url().1,
-            &self.values[CAPTURE_GROUPS..],
-        );
+        let (_, query) = self.url();
+        let rewritten = rewrite.apply(self.request, &groups, query, &self.values[CAPTURE_GROUPS..]);
         Ok(match (rewritten.ok_or(Refusal::TooCostly)?, flag) {
             (Rewritten::Redirect(url) | Rewritten::Target(url, _), Flag::Redirect(status)) => {
                 Flow::Respond(status, url)
@@ -260,21 +290,23 @@ impl<'a> Run<'a> {
         let holds = match &condition.test {
             Test::IsSet => !value.is_empty() && value != b"0",
             Test::Equals(other) => value == self.expand(other)?.as_bytes(),
-            Test::Matches(search) => self
-                .matches(search, &value, condition.subject == Subject::Path)?
-                .is_some(),
+            Test::Matches(search) => {
+                let input = match condition.subject {
+                    Subject::Path => Input::DecodedPath,
+                    _ => Input::Verbatim,
+                };
+                self.matches(search, &value, input)?.is_some()
+            }
         };
         Ok(holds != condition.is_negated)
     }
 
-    /// Matches `text` against a regular expression, and stores the groups as `$0` to `$9`. If
-    /// `is_decoded` is set, `text` is a percent-decoded path, and the stored groups are encoded
-    /// again.
+    /// Matches `text` against a regular expression, and stores the groups as `$0` to `$9`.
     fn matches<'t>(
         &mut self,
         search: &Search,
         text: &'t [u8],
-        is_decoded: bool,
+        input: Input,
     ) -> Result<Option<Vec<&'t [u8]>>, Refusal> {
         if text.contains(&b'\n') {
             return Err(Refusal::LineBreak);
@@ -282,23 +314,23 @@ impl<'a> Run<'a> {
         let Some(groups) = search.captures(text, self.cpu_budget)? else {
             return Ok(None);
         };
-        let mut texts = if is_decoded {
-            escaped_in_path(&groups)
-        } else {
-            groups
+        let mut texts = match input {
+            Input::DecodedPath => escaped_in_path(&groups),
+            Input::Verbatim => groups
                 .iter()
                 .map(|group| String::from_utf8_lossy(group).into())
-                .collect()
+                .collect(),
         };
         texts.resize(CAPTURE_GROUPS, String::new());
         self.values[..CAPTURE_GROUPS].swap_with_slice(&mut texts);
         Ok(Some(groups))
     }
 
-    pub fn spend(&mut self, steps: usize) -> Result<(), Refusal> {
-        Ok(self.cpu_budget.spend(steps)?)
+    pub fn spend(&mut self, cost: usize) -> Result<(), Refusal> {
+        Ok(self.cpu_budget.spend(cost)?)
     }
 
+    /// The current path, percent-decoded as nginx matches it.
     fn path(&mut self) -> Result<Vec<u8>, Refusal> {
         let path = decoded(self.url().0).into_owned();
         self.cpu_budget.spend(DIRECTIVE_COST + path.len())?;

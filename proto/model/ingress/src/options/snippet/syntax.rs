@@ -35,6 +35,7 @@ fn block(text: &mut Peekable<Chars<'_>>, depth: usize) -> Parsed<Vec<Directive>>
                 block: (end == '{').then(|| block(text, depth + 1)).transpose()?,
             }),
             None | Some(';' | '{' | '}') => return Err(INVALID),
+            // Skip a comment, up to the end of its line.
             Some('#') => _ = text.find(|next| *next == '\n'),
             Some(space) if space.is_ascii_whitespace() => {}
             Some(quote @ ('"' | '\'')) => words.push(quoted(quote, text).ok_or(INVALID)?),
@@ -56,7 +57,7 @@ fn bare(first: char, text: &mut Peekable<Chars<'_>>) -> String {
     let mut word = String::new();
     push(&mut word, first, text);
     let ends = |word: &str, next: char| {
-        next.is_ascii_whitespace() || next == ';' || next == '{' && !word.ends_with('$')
+        next.is_ascii_whitespace() || next == ';' || (next == '{' && !word.ends_with('$'))
     };
     while let Some(next) = text.next_if(|next| !ends(&word, *next)) {
         push(&mut word, next, text);
@@ -66,7 +67,8 @@ fn bare(first: char, text: &mut Peekable<Chars<'_>>) -> String {
 
 /// Appends a character to `word`. A backslash is combined with the next character of `text`.
 fn push(word: &mut String, character: char, text: &mut Peekable<Chars<'_>>) {
-    match text.next_if(|_| character == '\\') {
+    let escaped = if character == '\\' { text.next() } else { None };
+    match escaped {
         None => word.push(character),
         Some(literal @ ('"' | '\'' | '\\')) => word.push(literal),
         Some('n') => word.push('\n'),

@@ -48,6 +48,7 @@ pub(super) fn is_optional(name: &str) -> bool {
     OPTIONAL.iter().any(|start| name.starts_with(start))
 }
 
+/// Parses a number that is followed by one of `units`, and multiplies it by that unit's factor.
 fn with_unit(value: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = value.trim_end_matches(|last: char| last.is_ascii_alphabetic());
     let (_, factor) = units
