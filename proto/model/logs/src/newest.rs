@@ -47,10 +47,13 @@ impl Newest {
         self.lines
             .insert((line.time, Reverse(self.pushes)), (line, size));
         while let Some(limit) = self.exceeded()
-            && let Some(((until, _), (_, size))) = self.lines.pop_first()
+            && let Some((oldest, oldest_size)) = self.lines.pop_first().map(|(_, value)| value)
         {
-            self.bytes -= size;
-            self.truncated = Some(Truncated { limit, until });
+            self.bytes -= oldest_size;
+            self.truncated = Some(Truncated {
+                limit,
+                until: oldest.time,
+            });
         }
     }
 

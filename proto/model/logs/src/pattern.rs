@@ -118,12 +118,15 @@ mod tests {
             ("a.c", true, false, b"\xff abc", true),
             ("\u{c9}RROR", false, true, "an \u{e9}rror".as_bytes(), true),
             ("ERROR", false, false, b"error", false),
+            // Escape sequences in the line are skipped.
             ("E t", false, false, b"\x1b[1;31mE\x1b[m\x1b[K t", true),
             ("^E$", true, false, b"\x1b[38:5:9mE\x1b[0m", true),
             ("a b", false, false, b"a \x1b]8;;\xff\x1b\\b", true),
             ("31", false, false, b"\x1b[31mE", false),
+            // A pattern that looks like an escape sequence is also tried on the raw line.
             ("[31m", false, false, b"\x1b[31mE", true),
             (r"\x1b", true, false, b"\x1b[31mE", true),
+            // This one fits the size limit only with ASCII classes.
             (r"^\w{32}$", true, false, hash.as_bytes(), true),
         ] {
             let matcher = compile(pattern, is_regex, ignore_case).unwrap();

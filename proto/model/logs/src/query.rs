@@ -13,6 +13,7 @@ pub const ALL_PODS: &str = "-";
 pub const DEFAULT_LINES: usize = 1000;
 pub const MAX_LINES: usize = 10_000;
 const MAX_PARAMETER_BYTES: usize = 4096;
+const MAX_POD_NAME_BYTES: usize = 253;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{parameter} {problem}")]
@@ -52,32 +53,29 @@ impl Query {
         let pattern = Pattern {
             text: get("regex").or(get("text")).unwrap_or_default().to_owned(),
             is_regex: get("regex").is_some(),
-            ignore_case: parse_parameter(get, "ignoreCase", boolean)?.unwrap_or(false),
+            ignore_case: parse_parameter(get, "ignoreCase", parse_bool)?.unwrap_or(false),
         };
-        let parameter = if pattern.is_regex { "regex" } else { "text" };
-        pattern
-            .compile()
-            .map_err(|problem| bad(parameter, problem.to_string()))?;
-        let ago = |text: &str| {
-            let seconds = text.parse().ok().filter(|seconds| *seconds > 0);
-            let back = SignedDuration::from_secs(seconds.ok_or("must be a number above 0")?);
-            Ok(now.checked_sub(back).unwrap_or(Timestamp::MIN))
-        };
-        let since =
-            parse_parameter(get, "sinceTime", time)?.or(parse_parameter(get, "sinceSeconds", ago)?);
+        if let Err(problem) = pattern.compile() {
+            let parameter = if pattern.is_regex { "regex" } else { "text" };
+            return Err(bad(parameter, problem.to_string()));
+        }
+        let since_time = parse_parameter(get, "sinceTime", parse_time)?;
+        let since_seconds =
+            parse_parameter(get, "sinceSeconds", |text| parse_seconds_ago(text, now))?;
         let query = Self {
             pod: (pod != ALL_PODS).then(|| pod.to_owned()),
             workload: parse_parameter(get, "workload", |text| {
                 text.parse::<Workload>().map_err(|error| error.to_string())
             })?,
-            label_selector: parse_parameter(get, "labelSelector", selector)?.unwrap_or_default(),
+            label_selector: parse_parameter(get, "labelSelector", check_selector)?
+                .unwrap_or_default(),
             container: parse_parameter(get, "container", |name| Ok(name.to_owned()))?,
-            since: since.unwrap_or(Timestamp::MIN),
-            until: parse_parameter(get, "untilTime", time)?.unwrap_or(Timestamp::MAX),
+            since: since_time.or(since_seconds).unwrap_or(Timestamp::MIN),
+            until: parse_parameter(get, "untilTime", parse_time)?.unwrap_or(Timestamp::MAX),
             pattern,
-            lines: parse_parameter(get, "tailLines", lines)?.unwrap_or(DEFAULT_LINES),
+            lines: parse_parameter(get, "tailLines", parse_line_count)?.unwrap_or(DEFAULT_LINES),
         };
-        if pod.len() > 253 {
+        if pod.len() > MAX_POD_NAME_BYTES {
             return Err(bad("the pod's name", "must be no more than 253 bytes"));
         }
         if query.until < query.since {
@@ -108,21 +106,31 @@ fn parse_parameter<'a, T>(
         .map_err(|problem| bad(parameter, problem))
 }
 
-fn boolean(text: &str) -> Result<bool, String> {
+fn parse_bool(text: &str) -> Result<bool, String> {
     text.parse().or(Err("must be true or false".to_owned()))
 }
 
-fn time(text: &str) -> Result<Timestamp, String> {
+/// Parses a number of seconds, and returns the time that long before `now`.
+fn parse_seconds_ago(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let seconds = match text.parse::<i64>() {
+        Ok(seconds) if seconds > 0 => seconds,
+        _ => return Err("must be a number above 0".to_owned()),
+    };
+    let age = SignedDuration::from_secs(seconds);
+    Ok(now.checked_sub(age).unwrap_or(Timestamp::MIN))
+}
+
+fn parse_time(text: &str) -> Result<Timestamp, String> {
     text.parse()
         .or(Err("must be a time such as 2026-01-02T15:04:05Z".to_owned()))
 }
 
-fn selector(text: &str) -> Result<String, String> {
+fn check_selector(text: &str) -> Result<String, String> {
     Selector::parse(text).map_err(|error| format!("is not valid: {error}"))?;
     Ok(text.to_owned())
 }
 
-fn lines(text: &str) -> Result<usize, String> {
+fn parse_line_count(text: &str) -> Result<usize, String> {
     let count = text.parse().ok();
     count
         .filter(|count| (1..=MAX_LINES).contains(count))

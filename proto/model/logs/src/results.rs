@@ -76,14 +76,15 @@ impl Line {
     /// The bytes that the line counts towards [`MAX_BYTES`].
     #[must_use]
     pub fn size(&self) -> usize {
-        let escaped = |byte: u8| match byte {
+        let escaped_length = |byte: u8| match byte {
+            // A control character takes at most the six bytes of `\u001f`.
             ..0x20 => 6,
             b'"' | b'\\' => 2,
             _ => 1,
         };
         let strings = [&self.pod, &self.container, &self.text];
         let bytes = strings.into_iter().flat_map(|text| text.bytes());
-        LINE_OVERHEAD + bytes.map(escaped).sum::<usize>()
+        LINE_OVERHEAD + bytes.map(escaped_length).sum::<usize>()
     }
 }
 

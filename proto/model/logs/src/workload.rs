@@ -117,7 +117,9 @@ mod tests {
             ("job/backup", "Job", "backup-29000000", false),
             ("cj/backup", "Job", "backup-29000000", true),
             ("cj/backup", "Job", "backup-manual-x7", true),
+            // The CronJob lists this Job in `jobs`.
             ("cj/backup", "Job", "by-hand", true),
+            // These suffixes are not a scheduled time.
             ("cj/backup", "Job", "backup-2", false),
             ("cj/backup", "Job", "backup-db-29000000", false),
         ] {
