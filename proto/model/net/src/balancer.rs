@@ -1,6 +1,10 @@
 //! Reads the status of a LoadBalancer Service. The built-in load balancer runs on the leader, and
 //! tells the nodes through this status what it has assigned. The status has the addresses in
-//! `loadBalancer.ingress`, and one condition whose message lists the addresses and the ports.
+//! `loadBalancer.ingress`, and one condition whose message lists the addresses and the ports:
+//!
+//! ```text
+//! Addresses: 192.0.2.1, 192.0.2.2. Shared: TCP/80, TCP/443. Ports: TCP/8080. Warning: ...
+//! ```
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -71,10 +75,10 @@ pub fn condition(service: &Service) -> Option<&Condition> {
 /// The ports that the load balancer has given the Service on the nodes' own addresses. They are
 /// read from the condition, so a tenant cannot get more by editing the Service's spec.
 pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
-    let facts = condition(service).and_then(|found| found.message.split(WARNING).next());
-    let written = facts
+    let before_warning = condition(service).and_then(|found| found.message.split(WARNING).next());
+    let written = before_warning
         .and_then(|text| text.split_once(PORTS))
-        .map_or("", |halves| halves.1);
+        .map_or("", |(_, ports)| ports);
     written
         .trim_end_matches('.')
         .split(", ")
@@ -85,8 +89,8 @@ pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
 /// The ports of the nodes, 80 or 443, that a Gateway's Service shares with the Ingresses (ADR 81).
 pub fn shared_ports(service: &Service) -> BTreeSet<Port> {
     let message = condition(service).map_or("", |condition| &condition.message);
-    let facts = message.split(WARNING).next().unwrap_or_default();
-    let (_, rest) = facts.split_once(SHARED).unwrap_or_default();
+    let before_warning = message.split(WARNING).next().unwrap_or_default();
+    let (_, rest) = before_warning.split_once(SHARED).unwrap_or_default();
     let (ports, _) = rest.split_once('.').unwrap_or_default();
     ports.split(", ").filter_map(Port::parse).collect()
 }
@@ -104,15 +108,22 @@ pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
 /// clears the addresses as soon as it is installed, even before it has an address pool, and the
 /// Service must stay reachable in the meantime.
 pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
-    let all = ingress(service).iter().filter(|_| is_balanced(service));
-    let direct = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
-    let is_cleared = is_balanced(service) && ingress(service).is_empty();
-    let assigned = condition(service).filter(|_| is_cleared).into_iter();
+    let entries: &[LoadBalancerIngress] = if is_balanced(service) {
+        ingress(service)
+    } else {
+        &[]
+    };
+    let direct = entries
+        .iter()
+        .filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
+    let is_cleared = is_balanced(service) && entries.is_empty();
+    let fallback = if is_cleared { condition(service) } else { None };
     direct
         .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
-        .chain(assigned.flat_map(assigned_addresses))
+        .chain(fallback.into_iter().flat_map(assigned_addresses))
 }
 
+/// Parses the addresses at the start of the message, up to the first word that is not an address.
 fn assigned_addresses(condition: &Condition) -> impl Iterator<Item = IpAddr> + '_ {
     let words = condition
         .message

@@ -84,13 +84,18 @@ impl FromStr for Cidrs {
 impl fmt::Display for Cidrs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.primary)?;
-        self.secondary.map_or(Ok(()), |it| write!(f, ",{it}"))
+        if let Some(secondary) = self.secondary {
+            write!(f, ",{secondary}")?;
+        }
+        Ok(())
     }
 }
 
 /// The address at `offset` from the start of `range`.
 pub fn nth(range: IpNet, offset: u128) -> IpAddr {
-    Family::of(range.addr()).address(number(range.network()).wrapping_add(offset))
+    let family = Family::of(range.addr());
+    let start = number(range.network());
+    family.address(start.wrapping_add(offset))
 }
 
 #[cfg(test)]
@@ -103,6 +108,7 @@ mod tests {
             ("10.42.0.0/16", Some("10.42.0.0/16")),
             ("fd00::/56, 10.42.0.0/16", Some("fd00::/56,10.42.0.0/16")),
             ("10.42.0.0/16,10.44.0.0/16", None),
+            // A leading zero is accepted, and does not make the number octal.
             ("10.042.0.0/16", Some("10.42.0.0/16")),
             ("10.42.0.0", None),
             ("", None),

@@ -54,7 +54,8 @@ impl Record {
     }
 
     /// The Unix time since which the Service has claimed this address and port. The earliest claim
-    /// wins.
+    /// wins. The pair has existed since the later of its two parts was added. A part without an
+    /// entry dates from the Service's creation.
     pub fn since(&self, ip: IpAddr, port: Port) -> i64 {
         let keys = [ip.to_string(), port.to_string(), ALL.to_owned()];
         let times = keys.iter().filter_map(|key| self.entries.get(key).copied());
@@ -80,31 +81,52 @@ pub fn record(
 ) {
     let (new_keys, old_keys) = (keys(new), old.map(keys).unwrap_or_default());
     let mut entries = old.map(|old| Record::of(old).entries).unwrap_or_default();
+    // Drop the entries of removed addresses and ports. The special entries stay while the Service
+    // has any claim.
     entries.retain(|key, _| {
-        new_keys.contains(key) || !new_keys.is_empty() && [ALL, INGRESS].contains(&key.as_str())
+        let is_special = [ALL, INGRESS].contains(&key.as_str());
+        new_keys.contains(key) || (is_special && !new_keys.is_empty())
     });
     let has_added = !new_keys.is_subset(&old_keys);
     // A new Service's claims date from its creation, and need no entries. The time 0 makes an
     // `INGRESS` entry apply to all of them.
-    let now = if old.is_some() { now } else { 0 };
+    let claimed_at = if old.is_some() { now } else { 0 };
     if old.is_some() {
-        entries.extend(new_keys.difference(&old_keys).map(|key| (key.clone(), now)));
+        entries.extend(
+            new_keys
+                .difference(&old_keys)
+                .map(|key| (key.clone(), claimed_at)),
+        );
     }
+    // Too many entries collapse into one, so all of the Service's claims then date from now.
     if entries.len() > MAX_ENTRIES {
         entries.retain(|key, _| key == INGRESS);
-        entries.insert(ALL.to_owned(), now);
+        entries.insert(ALL.to_owned(), claimed_at);
     }
-    let has_port = INGRESS_PORTS
+    let has_ingress_port = INGRESS_PORTS
         .iter()
         .any(|port| new_keys.contains(&port.to_string()));
-    if !has_port || !has_ingresses() {
+    if !has_ingress_port || !has_ingresses() {
+        // The Service does not compete with the Ingress proxy.
         entries.remove(INGRESS);
     } else if has_added {
-        entries.entry(INGRESS.to_owned()).or_insert(now);
+        // The new claims lose to the proxy. Keep an earlier time, or the claims that already lost
+        // would now win.
+        entries.entry(INGRESS.to_owned()).or_insert(claimed_at);
     }
-    let annotations = &mut new.metadata.annotations;
+    write_annotation(new, &entries);
+}
+
+/// Stores `entries` in the annotation, or removes the annotation if there are none.
+fn write_annotation(service: &mut Service, entries: &BTreeMap<String, i64>) {
+    let annotations = &mut service.metadata.annotations;
     if entries.is_empty() {
-        annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
+        if let Some(all) = annotations {
+            let removed = all.remove(ANNOTATION);
+            if removed.is_some() && all.is_empty() {
+                *annotations = None;
+            }
+        }
         return;
     }
     let text = Vec::from_iter(entries.iter().map(|(key, time)| format!("{key}={time}")));
@@ -150,7 +172,9 @@ mod tests {
         // and ports. `idle` makes the Service an ExternalName, and `ingress` means that an Ingress
         // exists.
         for (writes, expected) in [
+            // The claims of a new Service need no entries.
             ("::1 10.0.0.1 80", ""),
+            // The claim is older than the Ingress, so it does not lose.
             ("10.0.0.1 80; 10.0.0.1 80 ingress", ""),
             ("10.0.0.1 80 ingress", "ingress=0"),
             ("10.0.0.1 80 ingress; 10.0.0.1 80", ""),

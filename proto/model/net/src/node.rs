@@ -146,7 +146,7 @@ pub fn pod_ranges(node: &Node) -> Option<Cidrs> {
     Cidrs::new(&Vec::from_iter(ranges.map(|range| range.trunc()))).ok()
 }
 
-/// Of nodes whose pod ranges overlap, the one with the lowest rank had its range first.
+/// Of nodes whose pod CIDRs overlap, the one with the lowest rank had its CIDR first.
 pub fn pod_range_rank(node: &Node) -> u32 {
     annotation(node, POD_CIDR_RANK)
         .and_then(|rank| rank.parse().ok())

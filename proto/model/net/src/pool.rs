@@ -8,6 +8,16 @@ use ipnet::IpNet;
 
 use crate::family::{Family, number};
 
+/// The unspecified, loopback, link-local, multicast and reserved ranges, which no pool may overlap.
+const RESERVED_RANGES: [&str; 6] = [
+    "0.0.0.0/8",
+    "127.0.0.0/8",
+    "224.0.0.0/3",
+    "::/64",
+    "fe80::/10",
+    "ff00::/8",
+];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pool {
     first: IpAddr,
@@ -31,13 +41,16 @@ impl Pool {
     /// addresses, such as `.0` and `.255`, unless the pool has only one address.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
         let all = (number(self.first)..=number(self.last)).map(move |n| self.family().address(n));
-        all.filter(move |address| {
-            let is_special = match address {
-                IpAddr::V4(ip) => matches!(ip.octets()[3], 0 | 255),
-                IpAddr::V6(ip) => ip.segments()[4..] == [0; 4],
-            };
-            !is_special || self.first == self.last
-        })
+        let has_one_address = self.first == self.last;
+        all.filter(move |address| has_one_address || !is_network_or_broadcast(*address))
+    }
+}
+
+/// Whether the address is the first or last of a /24 in IPv4, or the first of a /64 in IPv6.
+fn is_network_or_broadcast(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => matches!(ip.octets(), [.., 0 | 255]),
+        IpAddr::V6(ip) => matches!(ip.segments(), [.., 0, 0, 0, 0]),
     }
 }
 
@@ -54,24 +67,26 @@ impl FromStr for Pool {
     type Err = PoolError;
 
     fn from_str(text: &str) -> Result<Self, PoolError> {
-        let address = |part: &str| part.trim().parse::<IpAddr>().ok();
-        let ends = match (text.trim().parse::<IpNet>(), text.split_once('-')) {
-            (Ok(range), _) => Some((range.network(), range.broadcast())),
-            (_, Some((first, last))) => address(first).zip(address(last)),
-            _ => address(text).zip(address(text)),
-        };
-        let (first, last) = ends
-            .filter(|(first, last)| first <= last && first.is_ipv4() == last.is_ipv4())
-            .ok_or(PoolError::Syntax)?;
+        let (first, last) = parse_ends(text).ok_or(PoolError::Syntax)?;
+        if first > last || first.is_ipv4() != last.is_ipv4() {
+            return Err(PoolError::Syntax);
+        }
         let pool = Self { first, last };
-        // These are the unspecified, loopback, link-local, multicast and reserved ranges.
-        let special = "0.0.0.0/8 127.0.0.0/8 224.0.0.0/3 ::/64 fe80::/10 ff00::/8".split(' ');
-        let mut special = special.filter_map(|cidr| cidr.parse().ok());
-        match special.find(|range| pool.overlaps(*range)) {
+        let mut reserved = RESERVED_RANGES.iter().filter_map(|cidr| cidr.parse().ok());
+        match reserved.find(|range| pool.overlaps(*range)) {
             Some(range) => Err(PoolError::Reserved(range)),
             None => Ok(pool),
         }
     }
+}
+
+/// Returns the first and the last address of a CIDR, a range or a single address.
+fn parse_ends(text: &str) -> Option<(IpAddr, IpAddr)> {
+    if let Ok(cidr) = text.trim().parse::<IpNet>() {
+        return Some((cidr.network(), cidr.broadcast()));
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some((first.trim().parse().ok()?, last.trim().parse().ok()?))
 }
 
 impl fmt::Display for Pool {
@@ -102,12 +117,13 @@ mod tests {
             ("0.0.0.0/0", None),
             ("ff02::1", None),
         ] {
-            let first = text.parse::<Pool>().ok().map(|pool| {
-                assert_eq!(pool.to_string().parse(), Ok(pool));
-                Vec::from_iter(pool.addresses().take(2).map(|address| address.to_string()))
-                    .join(" ")
-            });
-            assert_eq!(first.as_deref(), expected, "{text}");
+            let Ok(pool) = text.parse::<Pool>() else {
+                assert_eq!(expected, None, "{text}");
+                continue;
+            };
+            let first_two = Vec::from_iter(pool.addresses().take(2).map(|ip| ip.to_string()));
+            assert_eq!(Some(first_two.join(" ").as_str()), expected, "{text}");
+            assert_eq!(pool.to_string().parse(), Ok(pool));
         }
     }
 }

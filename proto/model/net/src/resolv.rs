@@ -47,10 +47,14 @@ impl ResolvConf {
 
     /// Adds an option, `name` or `name:value`, and replaces an earlier one with that name.
     pub fn set_option(&mut self, option: &str) {
-        let name = option.split(':').next();
-        self.options.retain(|old| old.split(':').next() != name);
+        self.options
+            .retain(|old| option_name(old) != option_name(option));
         self.options.push(option.to_owned());
     }
+}
+
+fn option_name(option: &str) -> &str {
+    option.split_once(':').map_or(option, |(name, _value)| name)
 }
 
 impl Nameserver {
@@ -87,7 +91,12 @@ fn inet_aton(text: &str) -> Option<Ipv4Addr> {
     };
     let parts: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
     let (last, leading) = parts.split_last()?;
-    if leading.len() > 3 || *last > u32::MAX >> (8 * leading.len()) {
+    if leading.len() > 3 {
+        return None;
+    }
+    // The last part must fit into the bytes that the leading parts leave.
+    let max_last = u32::MAX >> (8 * leading.len());
+    if *last > max_last {
         return None;
     }
     let mut octets = last.to_be_bytes();
