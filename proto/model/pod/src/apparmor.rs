@@ -15,7 +15,7 @@ pub enum Profile<'a> {
 /// Returns the container's profile, or `None` if it is unconfined. The container's field takes
 /// precedence, then the annotation for that container, then the pod's field.
 pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profile<'a>> {
-    let read = |profile: &'a AppArmorProfile| match profile.type_.as_str() {
+    let from_field = |profile: &'a AppArmorProfile| match profile.type_.as_str() {
         "RuntimeDefault" => Some(Profile::RuntimeDefault),
         "Localhost" => Some(Profile::Localhost(
             profile.localhost_profile.as_deref().unwrap_or_default(),
@@ -25,13 +25,13 @@ pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profil
     if let Some(container_profile) =
         (container.security_context.as_ref()).and_then(|context| context.app_armor_profile.as_ref())
     {
-        return read(container_profile);
+        return from_field(container_profile);
     }
     let key = format!("{ANNOTATION}{}", container.name);
     match (pod.metadata.annotations.as_ref()).and_then(|annotations| annotations.get(&key)) {
         Some(text) if text == "runtime/default" => Some(Profile::RuntimeDefault),
         Some(text) => text.strip_prefix("localhost/").map(Profile::Localhost),
-        None => read(
+        None => from_field(
             pod.spec
                 .as_ref()?
                 .security_context

@@ -113,9 +113,10 @@ impl NodeRules {
             {
                 let listed: BTreeSet<&str> =
                     requirement.values.iter().map(String::as_str).collect();
-                names = Some(names.map_or(listed.clone(), |names| {
-                    names.intersection(&listed).copied().collect()
-                }));
+                names = Some(match names {
+                    Some(earlier) => earlier.intersection(&listed).copied().collect(),
+                    None => listed,
+                });
             }
             // A term that lists no names may match any node.
             all.extend(names?);
@@ -191,7 +192,12 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or("");
     let value = toleration.value.as_deref().unwrap_or("");
     let taint_value = taint.value.as_deref().unwrap_or("");
-    let compare = |holds: fn(i64, i64) -> bool| matches!((taint_value.parse(), value.parse()), (Ok(taint), Ok(limit)) if holds(taint, limit));
+    let compare = |holds: fn(i64, i64) -> bool| {
+        let (Ok(taint), Ok(limit)) = (taint_value.parse::<i64>(), value.parse::<i64>()) else {
+            return false;
+        };
+        holds(taint, limit)
+    };
     (effect.is_empty() || effect == taint.effect)
         && (key.is_empty() || key == taint.key)
         && match toleration.operator.as_deref().unwrap_or("") {

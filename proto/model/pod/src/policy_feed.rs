@@ -57,9 +57,9 @@ impl Peer {
     pub fn of(pod: &Pod) -> Option<Self> {
         let status = pod.status.as_ref()?;
         let ip: IpAddr = status.pod_ip.as_ref()?.parse().ok()?;
-        let all = status.pod_ips.iter().flatten();
-        let mut all = all.filter_map(|pod_ip| pod_ip.ip.parse::<IpAddr>().ok());
-        let second_ip = all.find(|other| other.is_ipv4() != ip.is_ipv4());
+        let pod_ips = status.pod_ips.iter().flatten();
+        let mut addresses = pod_ips.filter_map(|pod_ip| pod_ip.ip.parse::<IpAddr>().ok());
+        let second_ip = addresses.find(|other| other.is_ipv4() != ip.is_ipv4());
         let on_host = pod.spec.as_ref()?.host_network == Some(true);
         (!on_host && !is_terminal(pod)).then(|| Self::at(pod, ip, second_ip))
     }
@@ -70,6 +70,7 @@ impl Peer {
 
     /// The peer for `pod` with these addresses, whatever its status says.
     pub fn at(pod: &Pod, ip: IpAddr, second_ip: Option<IpAddr>) -> Self {
+        // Init containers are left out, unless they are sidecars.
         let containers = pod.spec.iter().flat_map(long_running);
         let ports = containers.flat_map(|container| container.ports.iter().flatten());
         let ports = ports.filter_map(|port| {
@@ -107,11 +108,12 @@ mod tests {
             let peer = Peer::of(&serde_json::from_value(pod).unwrap());
             serde_json::to_string(&Update::Pod("a/p".into(), peer)).unwrap()
         };
+        let (pod_network, host_network) = (false, true);
         assert_eq!(
-            line(false, "Running"),
+            line(pod_network, "Running"),
             r#"{"pod":["a/p",{"namespace":"a","ip":"10.42.0.2","labels":{"app":"db"},"ports":[{"name":"sql","protocol":"TCP","port":5432}]}]}"#
         );
-        assert_eq!(line(true, "Running"), r#"{"pod":["a/p",null]}"#);
-        assert_eq!(line(false, "Failed"), r#"{"pod":["a/p",null]}"#);
+        assert_eq!(line(host_network, "Running"), r#"{"pod":["a/p",null]}"#);
+        assert_eq!(line(pod_network, "Failed"), r#"{"pod":["a/p",null]}"#);
     }
 }

@@ -14,12 +14,13 @@ pub fn class(spec: &PodSpec) -> &'static str {
         .filter(|pod| pod.requests.is_some() || pod.limits.is_some());
     // Pod-level resources, if there are any, decide instead of the containers' resources.
     let requirements = match pod_level {
-        Some(_) => vec![pod_level],
+        Some(resources) => vec![Some(resources)],
         None => containers(spec)
             .map(|container| container.resources.as_ref())
             .collect(),
     };
-    let (mut any_set, mut guaranteed) = (false, true);
+    let mut is_any_set = false;
+    let mut is_guaranteed = true;
     for resources in requirements {
         let (requests, limits) = (requested(resources), limited(resources));
         for name in ["cpu", "memory"] {
@@ -28,14 +29,20 @@ pub fn class(spec: &PodSpec) -> &'static str {
                 .get(name)
                 .or(limit)
                 .filter(|request| !request.is_zero());
-            any_set |= request.or(limit).is_some();
-            guaranteed &= limit.is_some() && request == limit;
+            if request.is_some() || limit.is_some() {
+                is_any_set = true;
+            }
+            if limit.is_none() || request != limit {
+                is_guaranteed = false;
+            }
         }
     }
-    match (any_set, guaranteed) {
-        (false, _) => "BestEffort",
-        (true, true) => "Guaranteed",
-        (true, false) => "Burstable",
+    if !is_any_set {
+        "BestEffort"
+    } else if is_guaranteed {
+        "Guaranteed"
+    } else {
+        "Burstable"
     }
 }
 
@@ -46,8 +53,10 @@ mod tests {
 
     #[test]
     fn classes() {
+        // Each row has the `resources` of each container.
         for (resources, want) in [
             (json!([{}]), "BestEffort"),
+            // Zero counts as unset.
             (json!([{"requests": {"cpu": "0"}}]), "BestEffort"),
             (json!([{"requests": {"cpu": "1"}}]), "Burstable"),
             (
@@ -58,10 +67,12 @@ mod tests {
                 json!([{"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "500m", "memory": "1Gi"}}]),
                 "Burstable",
             ),
+            // The second container has no limits.
             (
                 json!([{"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1", "memory": "1Gi"}}, {}]),
                 "Burstable",
             ),
+            // There is no memory limit.
             (
                 json!([{"limits": {"cpu": "1"}, "requests": {"cpu": "1"}}]),
                 "Burstable",

@@ -109,19 +109,23 @@ pub fn ceiling(spec: &PodSpec, name: &str) -> Option<Quantity> {
             .get(name)
             .is_some_and(|limit| !limit.is_zero())
     };
-    let bounded = has_limit(&spec.resources)
+    let is_bounded = has_limit(&spec.resources)
         || containers(spec).all(|container| has_limit(&container.resources));
-    limits(spec).remove(name).filter(|_| bounded)
+    if !is_bounded {
+        return None;
+    }
+    limits(spec).remove(name)
 }
 
 /// The most that the containers need at any one time, from the first init container until all
 /// regular containers and sidecars run.
 fn peak(spec: &PodSpec, resources_of: impl Fn(&Container) -> ResourceList) -> ResourceList {
-    let (mut running, mut peak) = (ResourceList::new(), ResourceList::new());
+    let mut running = ResourceList::new();
+    let mut highest = ResourceList::new();
     for init in spec.init_containers.iter().flatten() {
         let mut during_init = resources_of(init);
         add(&mut during_init, &running);
-        merge(&mut peak, &during_init, Quantity::max);
+        merge(&mut highest, &during_init, Quantity::max);
         if is_sidecar(init) {
             running = during_init;
         }
@@ -129,8 +133,8 @@ fn peak(spec: &PodSpec, resources_of: impl Fn(&Container) -> ResourceList) -> Re
     for container in &spec.containers {
         add(&mut running, &resources_of(container));
     }
-    merge(&mut peak, &running, Quantity::max);
-    peak
+    merge(&mut highest, &running, Quantity::max);
+    highest
 }
 
 #[cfg(test)]
@@ -146,6 +150,7 @@ mod tests {
         sidecar["restartPolicy"] = "Always".into();
         // Columns: the pod's spec, its effective CPU request, and its CPU ceiling.
         for (spec, request, expected_ceiling) in [
+            // Pod-level amounts of zero do not hide those of the containers.
             (
                 json!({"containers": [container("8")], "resources": container("0")["resources"]}),
                 8,
@@ -156,11 +161,13 @@ mod tests {
                 3,
                 Some(3),
             ),
+            // One container without a limit makes the pod unlimited.
             (
                 json!({"containers": [container("1"), {"name": "free"}]}),
                 1,
                 None,
             ),
+            // A sidecar adds to an init container only if the sidecar starts first.
             (
                 json!({"containers": [container("1")], "initContainers": [container("5"), sidecar]}),
                 5,

@@ -80,69 +80,39 @@ impl Share {
     /// # Errors
     /// Names the first parameter that is unknown or invalid.
     pub fn of_volume(volume: &PersistentVolumeSpec) -> Result<Self, ShareError> {
-        let require = |holds: bool, name, expected| {
-            holds
-                .then_some(())
-                .ok_or(ShareError::Invalid(name, expected))
-        };
         require(is_shared(volume), "driver", DRIVER)?;
-        require(
-            volume.volume_mode.as_deref() != Some("Block"),
-            "volumeMode",
-            "Filesystem",
-        )?;
-        // `ReadWriteOnce` with `ReadOnlyMany` cannot be enforced. A pod does not say which mode it
-        // uses, so a second node would have to be admitted, and nothing would stop that node from
-        // writing.
-        require(
-            !(is_read_only(volume) && has_mode(volume, "ReadWriteOnce")),
-            "accessModes",
-            "either ReadWriteOnce or ReadOnlyMany",
-        )?;
+        check_modes(volume)?;
         let csi = volume.csi.clone().unwrap_or_default();
         let mut attributes = csi.volume_attributes.unwrap_or_default();
-        let [engine, servers, path] =
+        let [type_name, server_list, path] =
             ["type", "servers", "path"].map(|name| attributes.remove(name).unwrap_or_default());
-        if let Some((name, _)) = attributes.pop_first() {
-            return Err(ShareError::Unknown(name));
+        // The known attributes were removed, so any that is left is unknown.
+        if let Some(unknown) = attributes.into_keys().next() {
+            return Err(ShareError::Unknown(unknown));
         }
-        let engine = match engine.as_str() {
+        let engine = match type_name.as_str() {
             "nfs" => Engine::Nfs,
             "cephfs" => Engine::CephFs,
             "glusterfs" => Engine::GlusterFs,
             _ => return Err(ShareError::Invalid("type", "nfs, cephfs or glusterfs")),
         };
-        let servers = Vec::from_iter(servers.split(',').map(|server| server.trim().to_owned()));
-        require(
-            servers.len() <= MAX_SERVERS && servers.iter().all(|server| is_server(engine, server)),
-            "servers",
-            "1 to 16 host names or IP addresses, separated by commas",
-        )?;
-        require(
-            engine != Engine::Nfs || servers.len() == 1,
-            "servers",
-            "one server for NFS",
-        )?;
-        if engine == Engine::GlusterFs {
-            require(is_name(&path), "path", "the name of a Gluster volume")?;
-        } else {
-            let is_valid = path == "/" || is_node_path(path.trim_end_matches('/'));
-            require(is_valid, "path", "a normalized absolute path")?;
-        }
+        let servers = parse_servers(engine, &server_list)?;
+        check_path(engine, &path)?;
         require(
             is_name(&csi.volume_handle),
             "volumeHandle",
             "the name of a directory",
         )?;
         let secret = csi.node_stage_secret_ref.unwrap_or_default();
-        for (name, value) in [
+        let needs_secret = engine == Engine::CephFs;
+        for (parameter, value) in [
             ("secretName", secret.name),
             ("secretNamespace", secret.namespace),
         ] {
             let is_set = value.is_some_and(|value| is_name(&value));
             require(
-                is_set == (engine == Engine::CephFs),
-                name,
+                is_set == needs_secret,
+                parameter,
                 "set for CephFS, and only for it",
             )?;
         }
@@ -154,6 +124,54 @@ impl Share {
             options: volume.mount_options.clone().unwrap_or_default(),
         })
     }
+}
+
+/// Fails with "`parameter` must be `expected`" unless `is_valid`.
+fn require(
+    is_valid: bool,
+    parameter: &'static str,
+    expected: &'static str,
+) -> Result<(), ShareError> {
+    if is_valid {
+        Ok(())
+    } else {
+        Err(ShareError::Invalid(parameter, expected))
+    }
+}
+
+fn check_modes(volume: &PersistentVolumeSpec) -> Result<(), ShareError> {
+    let is_block = volume.volume_mode.as_deref() == Some("Block");
+    require(!is_block, "volumeMode", "Filesystem")?;
+    // `ReadWriteOnce` with `ReadOnlyMany` cannot be enforced. A pod does not say which mode it
+    // uses, so a second node would have to be admitted, and nothing would stop that node from
+    // writing.
+    let has_both = is_read_only(volume) && has_mode(volume, "ReadWriteOnce");
+    require(
+        !has_both,
+        "accessModes",
+        "either ReadWriteOnce or ReadOnlyMany",
+    )
+}
+
+fn parse_servers(engine: Engine, list: &str) -> Result<Vec<String>, ShareError> {
+    let servers = Vec::from_iter(list.split(',').map(|server| server.trim().to_owned()));
+    require(
+        servers.len() <= MAX_SERVERS && servers.iter().all(|server| is_server(engine, server)),
+        "servers",
+        "1 to 16 host names or IP addresses, separated by commas",
+    )?;
+    if engine == Engine::Nfs {
+        require(servers.len() == 1, "servers", "one server for NFS")?;
+    }
+    Ok(servers)
+}
+
+fn check_path(engine: Engine, path: &str) -> Result<(), ShareError> {
+    if engine == Engine::GlusterFs {
+        return require(is_name(path), "path", "the name of a Gluster volume");
+    }
+    let is_normalized = path == "/" || is_node_path(path.trim_end_matches('/'));
+    require(is_normalized, "path", "a normalized absolute path")
 }
 
 /// Whether the text is safe as a path component and as a program's argument.
@@ -170,7 +188,7 @@ fn is_server(engine: Engine, server: &str) -> bool {
         || server
             .split_once(':')
             .is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok());
-    is_name(server) || server.parse::<IpAddr>().is_ok() || engine == Engine::CephFs && has_port
+    is_name(server) || server.parse::<IpAddr>().is_ok() || (engine == Engine::CephFs && has_port)
 }
 
 #[cfg(test)]
@@ -189,7 +207,9 @@ mod tests {
             ("smb", "a", "/", "pvc-1", false, "type"),
             ("nfs", "", "/", "pvc-1", false, "servers"),
             ("nfs", "a,b", "/", "pvc-1", false, "servers"),
+            // Only CephFS accepts a port.
             ("nfs", "a:2049", "/", "pvc-1", false, "servers"),
+            // A program would take this name for an option.
             ("glusterfs", "--debug", "data", "pvc-1", false, "servers"),
             ("glusterfs", "a", "data/part", "pvc-1", false, "path"),
             ("nfs", "a", "/srv/../etc", "pvc-1", false, "path"),
@@ -204,7 +224,8 @@ mod tests {
                 "volumeAttributes": {"type": engine, "servers": servers, "path": path}}});
             let found = match Share::of_volume(&serde_json::from_value(volume.clone()).unwrap()) {
                 Err(ShareError::Invalid(name, _)) => name,
-                other => other.map(|_| "").unwrap(),
+                Err(other) => panic!("{volume}: {other}"),
+                Ok(_) => "",
             };
             assert_eq!(found, invalid, "{volume}");
         }

@@ -12,14 +12,14 @@ pub fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
 }
 
 /// Returns the volumes that the init and main containers use. The volumes of an ephemeral container
-/// are added if `includes` returns true for the container's name.
+/// are added if `includes_ephemeral` returns true for the container's name.
 pub fn used_with<'a>(
     pod: &'a Pod,
-    includes: &dyn Fn(&str) -> bool,
+    includes_ephemeral: &dyn Fn(&str) -> bool,
 ) -> impl Iterator<Item = &'a Volume> + use<'a> {
-    let mut used = BTreeSet::new();
+    let mut used_names = BTreeSet::new();
     for container in pod.spec.iter().flat_map(containers) {
-        used.extend(volume_names(
+        used_names.extend(volume_names(
             container.volume_mounts.as_deref(),
             container.volume_devices.as_deref(),
             container.env.as_deref(),
@@ -28,16 +28,16 @@ pub fn used_with<'a>(
     let ephemeral = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);
     for container in ephemeral
         .flatten()
-        .filter(|container| includes(&container.name))
+        .filter(|container| includes_ephemeral(&container.name))
     {
-        used.extend(volume_names(
+        used_names.extend(volume_names(
             container.volume_mounts.as_deref(),
             container.volume_devices.as_deref(),
             container.env.as_deref(),
         ));
     }
     let declared = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
-    declared.filter(move |volume| used.contains(volume.name.as_str()))
+    declared.filter(move |volume| used_names.contains(volume.name.as_str()))
 }
 
 /// Returns a copy of the pod that declares only `volumes`.
