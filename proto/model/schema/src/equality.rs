@@ -47,14 +47,18 @@ struct Zeros {
 
 /// The zero values of all built-in types, indexed by `TypeRef::built_in_index`.
 static ZEROS: LazyLock<Vec<Zeros>> = LazyLock::new(|| {
-    let written = |definition: &str| {
+    let zero_json = |definition: &str| {
         let json = caravel_protobuf::zero_value(definition)?;
-        let sorted: serde_json::Value = serde_json::from_slice(&json).ok()?;
-        let sorted = Some(sorted.to_string()).filter(|json| json != "{}")?;
+        // Decode and encode the JSON to sort its keys.
+        let decoded: serde_json::Value = serde_json::from_slice(&json).ok()?;
+        let sorted = decoded.to_string();
+        if sorted == "{}" {
+            return None;
+        }
         Tape::new(sorted.leak().as_bytes())
     };
     let zeros = |definition: Option<&str>| Zeros {
-        written: definition.and_then(written),
+        written: definition.and_then(zero_json),
         omitted: definition.map_or_else(Vec::new, caravel_protobuf::omitted_if_zero),
     };
     Schema::get().definitions().into_iter().map(zeros).collect()
@@ -68,9 +72,9 @@ pub(crate) fn zero_value(ty: TypeRef<'_>) -> Option<Node<'static>> {
 
 /// Whether Go would omit this member from a struct of the type `ty`.
 fn is_omitted(member: Node<'_>, ty: TypeRef<'_>) -> bool {
-    let zeros = || ZEROS.get(ty.built_in_index()?);
+    let zeros_of_type = || ZEROS.get(ty.built_in_index()?);
     matches!(member.text(), r#""""# | "0" | "false" | "[]" | "{}")
-        && zeros().is_some_and(|zeros| zeros.omitted.contains(&member.key()))
+        && zeros_of_type().is_some_and(|zeros| zeros.omitted.contains(&member.key()))
 }
 
 /// Whether two values of the type `ty` are equal.
@@ -81,6 +85,7 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
     if a.is_object() && b.is_object() {
         return differing_members((Some(a), Some(b)), ty, &[]).all(|(name, pair)| match pair {
             (Some(a), Some(b)) => equal(a, b, ty.child_or_untyped(name), quantities),
+            // A member that only one side has must be a zero that Go omits, such as `subPath: ""`.
             (a, b) => a.or(b).is_some_and(|member| is_omitted(member, ty)),
         });
     }
@@ -91,13 +96,24 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
     }
     if quantities == Quantities::ByValue && matches!(ty.shape(), Shape::Scalar(Scalar::Quantity)) {
         let value = |node: Node<'_>| Some(Quantity::parse(node.string()?).ok()?.nanos());
-        return value(a).is_some_and(|a| Some(a) == value(b));
+        return match (value(a), value(b)) {
+            (Some(a), Some(b)) => a == b,
+            _ => false,
+        };
     }
+    equal_numbers(a, b)
+}
+
+/// Whether two values with different text are the same number, such as `1.0` and `1`.
+fn equal_numbers(a: Node<'_>, b: Node<'_>) -> bool {
     let number = |node: Node<'_>| {
         let is_number = node
             .text()
             .starts_with(|first: char| first == '-' || first.is_ascii_digit());
-        is_number.then(|| node.text().parse::<Number>().ok())?
+        if !is_number {
+            return None;
+        }
+        node.text().parse::<Number>().ok()
     };
     match (number(a), number(b)) {
         // Two integers with different text are unequal, even if they round to the same float. So at
@@ -108,18 +124,25 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
 }
 
 /// The members whose JSON text differs between two objects, apart from the `ignored` ones. An
-/// absent member counts as its zero value if Go always writes that member.
+/// absent member counts as its zero value if Go always writes that member. For example, the
+/// containers `{"name":"a"}` and `{"name":"b","resources":{}}` differ only in `name`.
 pub(crate) fn differing_members<'a>(
     (old, new): Pair<'a>,
     ty: TypeRef<'_>,
     ignored: &'static [&'static str],
 ) -> impl Iterator<Item = (&'a str, Pair<'a>)> + use<'a> {
     let zero: Option<Node<'a>> = zero_value(ty);
+    // Complete each object with the members of `zero` that it lacks. `outer_join` pairs two sorted
+    // lists of members by name, with `None` for a side that lacks the name.
     let [old, new] = [old, new].map(|object| {
-        let zeros = zero.filter(|_| object.is_some_and(Node::is_object));
-        let zeros = zeros.into_iter().flat_map(Node::members);
-        let members = outer_join(written_members(object, zero, ignored), zeros);
-        members.filter_map(|(name, (written, zero))| Some((name, written.or(zero)?)))
+        let defaults = if object.is_some_and(Node::is_object) {
+            zero
+        } else {
+            None
+        };
+        let default_members = defaults.into_iter().flat_map(Node::members);
+        let members = outer_join(written_members(object, zero, ignored), default_members);
+        members.filter_map(|(name, (own, default))| Some((name, own.or(default)?)))
     });
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
 }

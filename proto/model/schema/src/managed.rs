@@ -96,10 +96,17 @@ pub fn track_update(
     ty: TypeRef<'_>,
     writer: &Writer<'_>,
 ) -> String {
-    let sent = lists.sent.filter(|_| writer.subresource.is_empty());
+    let sent = if writer.subresource.is_empty() {
+        lists.sent
+    } else {
+        None
+    };
     // The sent list is used only if it is valid and differs from the stored list.
     let replacement = update::replacement_list(sent, lists.stored);
-    let list = replacement.as_deref().map_or(lists.stored, str::as_bytes);
+    let list = match &replacement {
+        Some(replacement) => replacement.as_bytes(),
+        None => lists.stored,
+    };
     if old.is_some() && list == b"[]" {
         // As in Kubernetes, an existing object without `managedFields` gets none from an update.
         // Only a create or an apply starts tracking.
@@ -119,12 +126,17 @@ pub fn track_values(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, write
         stored: stored.as_bytes(),
         sent: sent.as_deref().map(str::as_bytes),
     };
-    let (old, text) = (old.map(Value::to_string), new.to_string());
-    let old = old.as_ref().and_then(|old| Tape::new(old.as_bytes()));
-    if let Some(tape) = Tape::new(text.as_bytes()) {
-        let list = track_update(old.as_ref().map(Tape::root), tape.root(), lists, ty, writer);
-        entries::put(new, serde_json::from_str(&list).unwrap_or_default());
-    }
+    let old_json = old.map(Value::to_string);
+    let new_json = new.to_string();
+    let old_tape = old_json
+        .as_ref()
+        .and_then(|json| Tape::new(json.as_bytes()));
+    let Some(new_tape) = Tape::new(new_json.as_bytes()) else {
+        return;
+    };
+    let old_root = old_tape.as_ref().map(Tape::root);
+    let list = track_update(old_root, new_tape.root(), lists, ty, writer);
+    entries::put(new, serde_json::from_str(&list).unwrap_or_default());
 }
 
 /// Whether two JSON lists of `managedFields` differ at most in their times. The API server skips a

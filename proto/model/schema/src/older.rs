@@ -38,44 +38,62 @@ pub(crate) fn extend(definitions: &mut Map<String, Value>) {
             Some(base) => base.clone(),
             None => json!({"type": "object", "properties": {}}),
         };
-        for change in older.changes.split_whitespace() {
+        for change in older.changes.split_whitespace().filter_map(parse_change) {
             apply(change, older.name, &mut definition);
         }
         definitions.insert(older.name.to_owned(), definition);
     }
 }
 
-fn apply(change: &str, name: &str, definition: &mut Value) {
+/// One word of a line's last column.
+enum Change<'a> {
+    Remove {
+        field: &'a str,
+    },
+    Set {
+        field: &'a str,
+        ty: &'a str,
+        is_required: bool,
+    },
+}
+
+fn parse_change(word: &str) -> Option<Change<'_>> {
+    if let Some(field) = word.strip_prefix('-') {
+        return Some(Change::Remove { field });
+    }
+    let (field, ty) = word.split_once('=')?;
+    Some(Change::Set {
+        field: field.trim_end_matches('!'),
+        ty,
+        is_required: field.ends_with('!'),
+    })
+}
+
+fn apply(change: Change<'_>, definition_name: &str, definition: &mut Value) {
     let mut required: Vec<Value> = definition["required"]
         .as_array()
         .cloned()
         .unwrap_or_default();
-    let (field, ty) = match change.strip_prefix('-') {
-        Some(field) => (field, None),
-        None => match change.split_once('=') {
-            Some((field, ty)) => (
-                field.trim_end_matches('!'),
-                Some((ty, field.ends_with('!'))),
-            ),
-            None => return,
-        },
-    };
     let Some(properties) = definition["properties"].as_object_mut() else {
         return;
     };
-    match ty {
-        None => {
+    match change {
+        Change::Remove { field } => {
             properties.remove(field);
-            required.retain(|required| required != field);
+            required.retain(|name| name != field);
         }
-        Some((ty, is_required)) => {
-            let mut property = schema_of(ty, name);
+        Change::Set {
+            field,
+            ty,
+            is_required,
+        } => {
+            let mut property = schema_of(ty, definition_name);
             let description = properties.get(field).and_then(|old| old.get("description"));
             if let Some(description) = description.cloned() {
                 property["description"] = description;
             }
             properties.insert(field.to_owned(), property);
-            if is_required && !required.iter().any(|required| required == field) {
+            if is_required && !required.iter().any(|name| name == field) {
                 required.push(field.into());
             }
         }
@@ -86,11 +104,11 @@ fn apply(change: &str, name: &str, definition: &mut Value) {
 }
 
 /// Converts a type in the table's notation to a JSON schema. `[T]` is a list and `{T}` is a map. A
-/// type that starts with `.` is in the same API version as the definition `name`.
-fn schema_of(ty: &str, name: &str) -> Value {
+/// type that starts with `.` is in the same API version as `definition_name`.
+fn schema_of(ty: &str, definition_name: &str) -> Value {
     let inside = |ty: &str, open, close| {
         let inner = ty.strip_prefix(open)?.strip_suffix(close)?;
-        Some(schema_of(inner, name))
+        Some(schema_of(inner, definition_name))
     };
     if let Some(items) = inside(ty, '[', ']') {
         return json!({"type": "array", "items": items});
@@ -104,7 +122,9 @@ fn schema_of(ty: &str, name: &str) -> Value {
         "Quantity" => "io.k8s.apimachinery.pkg.api.resource.Quantity".to_owned(),
         "Time" | "LabelSelector" => format!("io.k8s.apimachinery.pkg.apis.meta.v1.{ty}"),
         relative if relative.starts_with('.') => {
-            let version = name.rsplit_once('.').map_or("", |(version, _)| version);
+            let version = definition_name
+                .rsplit_once('.')
+                .map_or("", |(version, _)| version);
             format!("{version}{relative}")
         }
         full => full.to_owned(),

@@ -2,9 +2,11 @@
 //! and `create --validate`. A `Catalog` lists the resource types that the server currently serves,
 //! including those that CRDs define.
 //!
-//! Documents of built-in kinds are generated on first use and cached. The built-in v3 documents are
-//! generated together, because the index contains the hash of each. Documents that include custom
-//! resources are generated for each request. Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
+//! The entry points are [`v3_index`], [`v3_document`] and [`v2_document`]. A document with only
+//! built-in kinds is generated on first use, and cached. A document with custom resources can be
+//! large, so it is not cached, and its body is generated only if a client needs it.
+//!
+//! Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -31,9 +33,12 @@ mod tests;
 /// The Kubernetes version that the types come from.
 const VERSION: &str = "v1.37.0";
 
-/// One document and the hash of its content (upper-case SHA-512 hex, unquoted).
+/// An API group, a version, and the resource types in them.
+type GroupVersion<'a> = (&'a str, &'a str, Vec<&'a ResourceType>);
+
 #[derive(Clone, Debug)]
 pub struct Document {
+    /// A hash that changes whenever the body does, as unquoted SHA-512 in upper-case hex.
     pub etag: String,
     body: Body,
 }
@@ -41,13 +46,19 @@ pub struct Document {
 #[derive(Clone, Debug)]
 enum Body {
     Encoded(Bytes),
-    /// The v3 document at this path. It includes custom resources and can be large, so it is
-    /// generated only when a client needs the body.
-    V3(Catalog, String),
-    /// The v2 document, with custom resources and the `Extension`s, which are the parts from
-    /// aggregated API servers. It is also generated on demand. The `bool` selects protobuf instead
-    /// of JSON.
-    V2(Catalog, Vec<Extension>, bool),
+    /// A v3 document that is generated on demand.
+    LazyV3 {
+        catalog: Catalog,
+        path: String,
+    },
+    /// The v2 document, generated on demand.
+    LazyV2 {
+        catalog: Catalog,
+        /// The parts that aggregated API servers contribute.
+        extensions: Vec<Extension>,
+        /// Whether the body is protobuf instead of JSON.
+        protobuf: bool,
+    },
 }
 
 impl Document {
@@ -65,26 +76,23 @@ impl Document {
     }
 
     pub fn body(&self) -> Bytes {
-        let value = match &self.body {
-            Body::Encoded(body) => return body.clone(),
-            Body::V3(catalog, path) => generate_v3(catalog, path),
-            Body::V2(catalog, extensions, protobuf) => {
-                return generate_v2(catalog, extensions, *protobuf);
-            }
-        };
-        value.to_string().into()
+        match &self.body {
+            Body::Encoded(body) => body.clone(),
+            Body::LazyV3 { catalog, path } => generate_v3(catalog, path).to_string().into(),
+            Body::LazyV2 {
+                catalog,
+                extensions,
+                protobuf,
+            } => generate_v2(catalog, extensions, *protobuf),
+        }
     }
 }
 
-struct V3 {
-    /// The documents by path, such as `api/v1` or `apis/apps/v1`.
-    documents: BTreeMap<String, Document>,
-}
-
-/// The v3 documents of the built-in kinds.
-fn v3() -> &'static V3 {
-    static V3: OnceLock<V3> = OnceLock::new();
-    V3.get_or_init(|| {
+/// The v3 documents of the built-in kinds, by [`document_path`]. They are generated together,
+/// because the index contains the etag of each.
+fn built_in_v3() -> &'static BTreeMap<String, Document> {
+    static DOCUMENTS: OnceLock<BTreeMap<String, Document>> = OnceLock::new();
+    DOCUMENTS.get_or_init(|| {
         let source = BuiltInSchemas::read();
         let mut documents = BTreeMap::new();
         for (group, version, resource_types) in group_versions() {
@@ -94,13 +102,17 @@ fn v3() -> &'static V3 {
             let subresource_schemas = subresource_definitions(&resource_types);
             let schemas = source.definitions(&resource_types, &subresource_schemas, Dialect::V3);
             let document = assemble_v3(paths, schemas).to_string();
-            documents.insert(path(group, version), Document::new(document.into_bytes()));
+            documents.insert(
+                document_path(group, version),
+                Document::new(document.into_bytes()),
+            );
         }
-        V3 { documents }
+        documents
     })
 }
 
-fn path(group: &str, version: &str) -> String {
+/// The path of a v3 document below `/openapi/v3/`, such as `api/v1` or `apis/apps/v1`.
+fn document_path(group: &str, version: &str) -> String {
     paths::root(group, version)
         .trim_start_matches('/')
         .to_owned()
@@ -115,15 +127,16 @@ fn assemble_v3(paths: Map<String, Value>, schemas: Map<String, Value>) -> Value 
     })
 }
 
-/// Builds `/openapi/v3`, which lists the URL and hash of every group version's document. `more` has
-/// additional documents by path, such as those of aggregated API servers.
-pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Document {
-    let built_in = v3().documents.iter().chain(more);
-    let mut etags: BTreeMap<String, String> = built_in
+/// Builds `/openapi/v3`, which lists the URL and hash of every group version's document. `others`
+/// has further documents by path, such as those of aggregated API servers.
+pub fn v3_index(catalog: &Catalog, others: &BTreeMap<String, Document>) -> Document {
+    let mut etags: BTreeMap<String, String> = built_in_v3()
+        .iter()
+        .chain(others)
         .map(|(path, document)| (path.clone(), document.etag.clone()))
         .collect();
     for (group, version, resource_types) in custom_groups(catalog) {
-        let path = path(group, version);
+        let path = document_path(group, version);
         let etag = fingerprint(etags.get(&path), &resource_types);
         etags.insert(path, etag);
     }
@@ -137,25 +150,32 @@ pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Documen
     Document::new(json!({"paths": index}).to_string().into_bytes())
 }
 
-/// Returns `/openapi/v3/<wanted>`, such as `apis/apps/v1`, if that group version exists. The caller
+/// Returns `/openapi/v3/<path>`, such as `apis/apps/v1`, if that group version exists. The caller
 /// redirects a request whose `?hash=` differs from the document's etag.
-pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
-    let built_in = v3().documents.get(wanted);
-    let mut groups = custom_groups(catalog).into_iter();
-    match groups.find(|(group, version, _)| path(group, version) == wanted) {
-        None => built_in.cloned(),
-        Some((_, _, resource_types)) => Some(Document {
-            etag: fingerprint(built_in.map(|document| &document.etag), &resource_types),
-            body: Body::V3(catalog.clone(), wanted.to_owned()),
-        }),
-    }
+pub fn v3_document(catalog: &Catalog, path: &str) -> Option<Document> {
+    let built_in = built_in_v3().get(path);
+    let Some((_, _, resource_types)) = custom_group_at(catalog, path) else {
+        return built_in.cloned();
+    };
+    Some(Document {
+        etag: fingerprint(built_in.map(|document| &document.etag), &resource_types),
+        body: Body::LazyV3 {
+            catalog: catalog.clone(),
+            path: path.to_owned(),
+        },
+    })
 }
 
-fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
-    let mut groups = custom_groups(catalog).into_iter();
-    let Some((group, version, resource_types)) =
-        groups.find(|(group, version, _)| path(group, version) == wanted)
-    else {
+/// Returns the custom resources that belong in the v3 document at `path`, if there are any.
+fn custom_group_at<'a>(catalog: &'a Catalog, path: &str) -> Option<GroupVersion<'a>> {
+    custom_groups(catalog)
+        .into_iter()
+        .find(|(group, version, _)| document_path(group, version) == path)
+}
+
+/// Builds the document at `path`, for a group version that has custom resources.
+fn generate_v3(catalog: &Catalog, path: &str) -> Value {
+    let Some((group, version, resource_types)) = custom_group_at(catalog, path) else {
         return Value::Null;
     };
     // Start with the built-in schemas that custom resources refer to.
@@ -167,7 +187,7 @@ fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
     let paths = paths::paths(group, version, &resource_types, &has_schema);
     let mut merged = assemble_v3(paths, schemas);
     // A CRD may add a kind to a built-in group.
-    if let Some(document) = v3().documents.get(wanted)
+    if let Some(document) = built_in_v3().get(path)
         && let Ok(built_in) = serde_json::from_slice(&document.body())
     {
         merge_json(&mut merged, built_in);
@@ -205,7 +225,7 @@ pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0
 /// Returns `/openapi/v2`, including the `extensions` from aggregated API servers. `protobuf` is set
 /// if the client accepts one of [`V2_PROTOBUF_ACCEPTED`]. Otherwise the document is JSON.
 pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool) -> Document {
-    let built_in = v2(protobuf);
+    let built_in = built_in_v2(protobuf);
     let custom = custom_groups(catalog);
     if custom.is_empty() && extensions.is_empty() {
         return built_in.clone();
@@ -214,19 +234,22 @@ pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool
         .into_iter()
         .flat_map(|(_, _, resource_types)| resource_types)
         .collect();
-    let base_etag = extensions
-        .iter()
-        .fold(built_in.etag.clone(), |all, extension| {
-            all + &extension.hash
-        });
+    let mut base_etag = built_in.etag.clone();
+    for extension in &extensions {
+        base_etag += &extension.hash;
+    }
     Document {
         etag: fingerprint(Some(&base_etag), &resource_types),
-        body: Body::V2(catalog.clone(), extensions, protobuf),
+        body: Body::LazyV2 {
+            catalog: catalog.clone(),
+            extensions,
+            protobuf,
+        },
     }
 }
 
 /// The v2 document of the built-in kinds.
-fn v2(protobuf: bool) -> &'static Document {
+fn built_in_v2(protobuf: bool) -> &'static Document {
     static JSON: OnceLock<Document> = OnceLock::new();
     static PROTOBUF: OnceLock<Document> = OnceLock::new();
     let generate = || v2::document(&BuiltInSchemas::read());
@@ -237,8 +260,9 @@ fn v2(protobuf: bool) -> &'static Document {
     }
 }
 
+/// Adds the custom resources and the `extensions` to the cached built-in document.
 fn generate_v2(catalog: &Catalog, extensions: &[Extension], protobuf: bool) -> Bytes {
-    let built_in = v2(protobuf).body();
+    let built_in = built_in_v2(protobuf).body();
     let mut addition = v2::addition(&custom_groups(catalog));
     for (section, name, part) in extensions.iter().flat_map(Extension::parts) {
         // An aggregated API server repeats the built-in types that it uses, possibly from another
@@ -259,41 +283,47 @@ fn generate_v2(catalog: &Catalog, extensions: &[Extension], protobuf: bool) -> B
 fn built_in_definitions() -> &'static BTreeSet<String> {
     static NAMES: OnceLock<BTreeSet<String>> = OnceLock::new();
     NAMES.get_or_init(|| {
-        let document: Value = serde_json::from_slice(&v2(false).body()).unwrap_or_default();
+        let protobuf = false;
+        let document: Value =
+            serde_json::from_slice(&built_in_v2(protobuf).body()).unwrap_or_default();
         let definitions = document["definitions"].as_object().into_iter().flatten();
         definitions.map(|(name, _)| name.clone()).collect()
     })
 }
 
 /// Returns the resource types that CRDs define, grouped by API group and version.
-fn custom_groups(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
-    let mut groups: Vec<(&str, &str, Vec<&ResourceType>)> = Vec::new();
+fn custom_groups(catalog: &Catalog) -> Vec<GroupVersion<'_>> {
+    let mut groups: Vec<GroupVersion<'_>> = Vec::new();
     for resource_type in catalog
         .resource_types()
         .filter(|resource_type| resource_type.custom.is_some())
     {
-        let name = (resource_type.group.as_str(), resource_type.version.as_str());
+        let group = resource_type.group.as_str();
+        let version = resource_type.version.as_str();
+        // Only consecutive resource types are grouped.
         match groups.last_mut() {
-            Some((group, version, resource_types)) if (*group, *version) == name => {
+            Some((last_group, last_version, resource_types))
+                if *last_group == group && *last_version == version =>
+            {
                 resource_types.push(resource_type)
             }
-            _ => groups.push((name.0, name.1, vec![resource_type])),
+            _ => groups.push((group, version, vec![resource_type])),
         }
     }
     groups
 }
 
 /// Computes an etag without generating the document. The etag changes whenever the document of
-/// these resource types does, and is the same on every server. `built_in` is the etag of the
+/// these resource types does, and is the same on every server. `base_etag` is the etag of the
 /// document to which the resource types are added.
-fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> String {
+fn fingerprint(base_etag: Option<&String>, resource_types: &[&ResourceType]) -> String {
     let mut hash = Sha512::new();
     let mut add = |text: &str| {
         hash.update(text);
         hash.update([0]);
     };
     add(env!("CARGO_PKG_VERSION"));
-    add(built_in.map_or("", String::as_str));
+    add(base_etag.map_or("", String::as_str));
     for resource_type in resource_types {
         add(&resource_type.definition);
         add(&resource_type.list_kind());
@@ -306,23 +336,19 @@ fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> S
 }
 
 /// Returns the built-in resource types, grouped by API group and version.
-fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceType>)> {
-    kinds::group_versions()
-        .into_iter()
-        .map(|(group, version)| {
-            (
-                group,
-                version,
-                KINDS
-                    .iter()
-                    .copied()
-                    .filter(|resource_type| {
-                        resource_type.group == group && resource_type.version == version
-                    })
-                    .collect(),
-            )
-        })
-        .collect()
+fn group_versions() -> Vec<GroupVersion<'static>> {
+    let mut groups = Vec::new();
+    for (group, version) in kinds::group_versions() {
+        let resource_types: Vec<&ResourceType> = KINDS
+            .iter()
+            .copied()
+            .filter(|resource_type| {
+                resource_type.group == group && resource_type.version == version
+            })
+            .collect();
+        groups.push((group, version, resource_types));
+    }
+    groups
 }
 
 /// Returns the schema names of the kinds that these resources' subresources accept and return.

@@ -38,22 +38,22 @@ pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<Violation> {
         found: &mut found,
     }
     .deserialize(&mut json);
-    found.errors
+    found.list
 }
 
 #[derive(Default)]
 struct Violations {
     /// The path of the value that is being visited, such as `spec.containers[0]`.
     path: String,
-    errors: Vec<Violation>,
+    list: Vec<Violation>,
 }
 
 impl Violations {
     fn report(&mut self, violation: fn(String) -> Violation, key: &str) {
-        if self.errors.len() < MAX_VIOLATIONS {
+        if self.list.len() < MAX_VIOLATIONS {
             let dot = if self.path.is_empty() { "" } else { "." };
             let (path, key) = (abbreviated(&self.path), abbreviated(key));
-            self.errors.push(violation(format!("{path}{dot}{key}")));
+            self.list.push(violation(format!("{path}{dot}{key}")));
         }
     }
 
@@ -110,7 +110,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                             map.next_value::<IgnoredAny>()?;
                             continue;
                         }
-                        Ok(index) if index >= 128 => {
+                        Ok(index) if index >= u128::BITS as usize => {
                             self.check_duplicate(&mut seen_keys, &key);
                             self.ty.field_type(&fields[index])
                         }

@@ -1,12 +1,11 @@
 //! The type tree: the fields that a value may have, and how its lists and maps merge.
 //!
-//! The built-in tree is built once, from the schemas of `k8s-openapi` and from `Facts`, a table of
-//! each field's patch strategy, list type and map type. To stay small, the tree omits the fields'
-//! descriptions, which the OpenAPI generator reads by itself.
+//! A [`Schema`] stores its types in one vector of [`Shape`]s, which refer to each other by index.
+//! Callers navigate it with [`TypeRef`].
 //!
-//! A *definition* is a named type of the OpenAPI schema. An unknown definition gives
-//! `Shape::Untyped`, which merges like upstream's "deduced" type: maps are merged by key, and lists
-//! are replaced as a whole.
+//! The schema of the built-in types is built once, from the OpenAPI definitions of `k8s-openapi`
+//! and from `Facts`, a table of each field's patch strategy, list type and map type. Each custom
+//! resource has its own schema, from a `Builder`.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -19,10 +18,15 @@ use crate::facts::Facts;
 pub struct Schema {
     nodes: Vec<Shape>,
     by_definition: HashMap<Box<str>, u32>,
-    /// A field with the map type `granular` overrides the atomicity of its struct type, so the
-    /// field gets a non-atomic copy of that type. Each pair has the indexes in `nodes` of a copy
-    /// and of its original.
-    granular: Vec<(u32, u32)>,
+    granular_copies: Vec<GranularCopy>,
+}
+
+/// A field with the map type `granular` overrides the atomicity of its struct type, so the field
+/// gets a non-atomic copy of that type. Both types are given by their index.
+#[derive(Clone, Copy)]
+struct GranularCopy {
+    copy: u32,
+    original: u32,
 }
 
 /// One type in a [`Schema`]. Cheap to copy.
@@ -48,7 +52,8 @@ pub enum Shape {
     List { item: u32, kind: ListKind },
     /// A string, number or boolean.
     Scalar(Scalar),
-    /// Any value. If `atomic`, it is merged and owned as a whole; otherwise its maps merge by key.
+    /// Any value. If `atomic`, it is merged and owned as a whole; otherwise its maps merge by key,
+    /// and its lists are replaced, as in upstream's "deduced" type.
     Untyped { atomic: bool },
     /// A reference to a type of the built-in schema, by its index there.
     BuiltIn(u32),
@@ -137,7 +142,7 @@ pub(crate) struct Builder(Schema);
 
 impl Default for Builder {
     fn default() -> Self {
-        // The last node is a placeholder for the root.
+        // These are `UNTYPED`, `UNTYPED_ATOMIC`, `STRING`, `META`, and a placeholder for `ROOT`.
         let nodes = vec![
             Shape::Untyped { atomic: false },
             Shape::Untyped { atomic: true },
@@ -148,7 +153,7 @@ impl Default for Builder {
         Builder(Schema {
             nodes,
             by_definition: HashMap::new(),
-            granular: Vec::new(),
+            granular_copies: Vec::new(),
         })
     }
 }
@@ -159,6 +164,7 @@ const META: u32 = 3;
 const ROOT: u32 = 4;
 
 impl Builder {
+    /// Returns the index of a type. Strings and untyped values reuse the initial nodes.
     pub(crate) fn push(&mut self, shape: Shape) -> u32 {
         match shape {
             Shape::Scalar(Scalar::String) => STRING,
@@ -214,13 +220,14 @@ impl Schema {
     }
 
     /// Returns the definition's name for each index in `nodes`, or `None` for an unnamed type.
+    /// The list ends with the last named type.
     pub(crate) fn definitions(&self) -> Vec<Option<&str>> {
         let mut names = vec![None; self.nodes.len()];
         for (name, id) in &self.by_definition {
             names[*id as usize] = Some(&**name);
         }
-        let unnamed = names.iter().rev().take_while(|name| name.is_none()).count();
-        names.truncate(names.len() - unnamed);
+        let trailing_unnamed = names.iter().rev().take_while(|name| name.is_none()).count();
+        names.truncate(names.len() - trailing_unnamed);
         names
     }
 
@@ -245,6 +252,7 @@ impl Schema {
         self.nodes.iter().map(fields).max().unwrap_or(0)
     }
 
+    /// Builds the built-in schema.
     fn build(definitions: &Map<String, Value>, facts: &Facts) -> Schema {
         let mut schema = Schema {
             nodes: vec![
@@ -253,19 +261,21 @@ impl Schema {
                 Shape::Scalar(Scalar::String),
             ],
             by_definition: HashMap::with_capacity(definitions.len()),
-            granular: Vec::new(),
+            granular_copies: Vec::new(),
         };
         // Reserve an index for each definition first, so that definitions can refer to each other.
         for name in definitions.keys() {
-            let id = schema.push(Shape::Scalar(Scalar::String));
+            let placeholder = Shape::Scalar(Scalar::String);
+            let id = schema.push(placeholder);
             schema.by_definition.insert(name.as_str().into(), id);
         }
         for (name, definition) in definitions {
-            let shape = schema.definition(name, definition, facts);
+            let shape = schema.shape_of_definition(name, definition, facts);
             let id = schema.by_definition[name.as_str()] as usize;
             schema.nodes[id] = shape;
         }
-        for &(copy, original) in &schema.granular {
+        // Fill in the non-atomic copies last, because their originals are complete only now.
+        for &GranularCopy { copy, original } in &schema.granular_copies {
             if let Shape::Struct { fields, .. } = &schema.nodes[original as usize] {
                 let fields = fields.clone();
                 schema.nodes[copy as usize] = Shape::Struct {
@@ -284,10 +294,11 @@ impl Schema {
         (self.nodes.len() - 1) as u32
     }
 
-    fn definition(&mut self, name: &str, definition: &Value, facts: &Facts) -> Shape {
+    fn shape_of_definition(&mut self, name: &str, definition: &Value, facts: &Facts) -> Shape {
         if OPAQUE.contains(&name) {
             return Shape::Untyped { atomic: true };
         }
+        // These types are unions, which a `Shape` cannot express.
         if name.ends_with(".JSONSchemaPropsOrArray")
             || name.ends_with(".JSONSchemaPropsOrBool")
             || name.ends_with(".JSONSchemaPropsOrStringArray")
@@ -325,7 +336,7 @@ impl Schema {
                         .any(|strategy| strategy == "merge"),
                     replace: fact.patch_strategy == "replace",
                     merge_key: fact.patch_merge_key.into(),
-                    ty: self.property(name, field, property, facts),
+                    ty: self.add_field_type(name, field, property, facts),
                 }
             })
             .collect();
@@ -338,8 +349,22 @@ impl Schema {
         }
     }
 
-    fn property(&mut self, definition: &str, field: &str, property: &Value, facts: &Facts) -> u32 {
-        let fact = facts.of(definition, field);
+    /// Returns the index of the type of a list's items or a map's values, which have no facts.
+    fn add_element_type(&mut self, element: &Value, facts: &Facts) -> u32 {
+        let (no_definition, no_field) = ("", "");
+        self.add_field_type(no_definition, no_field, element, facts)
+    }
+
+    /// Returns the index of a field's type, and adds that type if necessary. `property` is the
+    /// field's OpenAPI schema.
+    fn add_field_type(
+        &mut self,
+        definition_name: &str,
+        field: &str,
+        property: &Value,
+        facts: &Facts,
+    ) -> u32 {
+        let fact = facts.of(definition_name, field);
         if let Some(name) = reference(property) {
             let id = self.by_definition.get(name).copied().unwrap_or(UNTYPED);
             // A field may override its type's atomicity.
@@ -348,7 +373,8 @@ impl Schema {
                 "granular" => {
                     // This is a placeholder, which `build` replaces with the copy.
                     let copy = self.push(Shape::Untyped { atomic: false });
-                    self.granular.push((copy, id));
+                    self.granular_copies
+                        .push(GranularCopy { copy, original: id });
                     copy
                 }
                 _ => id,
@@ -358,17 +384,17 @@ impl Schema {
             Some("array") => {
                 let item = property
                     .get("items")
-                    .map_or(UNTYPED, |items| self.property("", "", items, facts));
+                    .map_or(UNTYPED, |items| self.add_element_type(items, facts));
                 let kind = match fact.list_type {
                     "set" => ListKind::Set,
-                    "map" => ListKind::Map(self.keys(property, fact.list_map_keys, facts)),
+                    "map" => ListKind::Map(self.list_keys(property, fact.list_map_keys, facts)),
                     _ => ListKind::Atomic,
                 };
                 self.push(Shape::List { item, kind })
             }
             Some("object") => match property.get("additionalProperties") {
                 Some(values) => {
-                    let value = self.property("", "", values, facts);
+                    let value = self.add_element_type(values, facts);
                     self.push(Shape::Map {
                         value,
                         atomic: fact.map_type == "atomic",
@@ -376,6 +402,7 @@ impl Schema {
                 }
                 None => UNTYPED,
             },
+            // A schema without a `type` allows any value, unless it is an int-or-string.
             None if property.get("x-kubernetes-int-or-string").is_none() => UNTYPED,
             _ => match Scalar::of(property) {
                 Scalar::String => STRING,
@@ -384,7 +411,8 @@ impl Schema {
         }
     }
 
-    fn keys(&self, list: &Value, keys: &str, facts: &Facts) -> Vec<ListKey> {
+    /// Parses the comma-separated keys of a `map` list, and finds their defaults in the item type.
+    fn list_keys(&self, list: &Value, keys: &str, facts: &Facts) -> Vec<ListKey> {
         let item = list.get("items").and_then(reference).unwrap_or("");
         keys.split(',')
             .map(|key| {
@@ -413,12 +441,11 @@ impl<'a> TypeRef<'a> {
     /// Returns the type's index in the built-in schema, or `None` for a type of another schema. A
     /// granular copy has the index of its original.
     pub(crate) fn built_in_index(self) -> Option<usize> {
-        let copy = self
-            .schema
-            .granular
-            .iter()
-            .find(|(copy, _)| *copy == self.id);
-        let id = copy.map_or(self.id, |(_, original)| *original);
+        let copies = &self.schema.granular_copies;
+        let id = match copies.iter().find(|granular| granular.copy == self.id) {
+            Some(granular) => granular.original,
+            None => self.id,
+        };
         std::ptr::eq(self.schema, Schema::get()).then_some(id as usize)
     }
 

@@ -4,6 +4,15 @@
 //!
 //! A new zero value that Go would omit, such as `subPath: ""`, is also found, even if there is no
 //! old object. Resolving such a value removes it, so that it is not stored.
+//!
+//! [`respellings`] walks both objects, and [`Respelling::resolve`] then fixes each finding:
+//!
+//! ```text
+//! old            new               both, once resolved
+//! memory: 1Gi    memory: 1024Mi    memory: 1024Mi
+//! resources: {}  (absent)          resources: {}
+//! (absent)       subPath: ""       (absent)
+//! ```
 
 use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
@@ -26,7 +35,8 @@ impl Respelling {
         self.path.iter().filter_map(Value::as_str)
     }
 
-    /// Whether [`Self::resolve`] changes the old object instead of the new one.
+    /// Whether [`Self::resolve`] changes the old object instead of the new one. That is the case
+    /// for a quantity: the only string that two objects can both have and spell differently.
     pub fn changes_old(&self) -> bool {
         self.old.is_some() && self.new.as_ref().is_some_and(Value::is_string)
     }
@@ -37,27 +47,36 @@ impl Respelling {
     /// the new spelling would change the hash of a pod template and so start a rollout. A quantity
     /// gets its new spelling, because the client expects to read back what it wrote.
     pub fn resolve(self, old: &mut Value, new: &mut Value) {
-        let (object, value) = if self.changes_old() {
-            (old, self.new)
+        if self.changes_old() {
+            write_at(old, &self.path, self.new);
         } else {
-            (new, self.old)
-        };
-        let Some((last, parents)) = self.path.split_last() else {
-            return;
-        };
-        let parent = parents.iter().try_fold(object, child_mut);
-        match (parent, last, value) {
-            (Some(Value::Object(members)), Value::String(key), None) => drop(members.remove(key)),
-            (Some(Value::Object(members)), Value::String(key), Some(value)) => {
-                members.insert(key.clone(), value);
-            }
-            (Some(list), index, Some(value)) => {
-                if let Some(item) = child_mut(list, index) {
-                    *item = value;
-                }
-            }
-            _ => {}
+            write_at(new, &self.path, self.old);
         }
+    }
+}
+
+/// Writes `spelling` at `path` in `object`. If `spelling` is `None`, the member is removed.
+fn write_at(object: &mut Value, path: &[Value], spelling: Option<Value>) {
+    let Some((last_step, parent_steps)) = path.split_last() else {
+        return;
+    };
+    let Some(parent) = parent_steps.iter().try_fold(object, child_mut) else {
+        return;
+    };
+    match (parent, last_step, spelling) {
+        (Value::Object(members), Value::String(key), None) => {
+            members.remove(key);
+        }
+        (Value::Object(members), Value::String(key), Some(value)) => {
+            members.insert(key.clone(), value);
+        }
+        (list, index, Some(value)) => {
+            if let Some(item) = child_mut(list, index) {
+                *item = value;
+            }
+        }
+        // A list item is never removed.
+        (_, _, None) => {}
     }
 }
 
@@ -80,37 +99,45 @@ pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec
 /// when a respelling is found.
 struct Path<'a> {
     parent: Option<&'a Path<'a>>,
-    /// `Ok` is a member's key with its JSON escapes, and `Err` is a list index.
-    step: Result<&'a str, usize>,
+    step: Step<'a>,
 }
 
+#[derive(Clone, Copy)]
+enum Step<'a> {
+    /// A member's key, with its JSON escapes.
+    Key(&'a str),
+    Index(usize),
+}
+
+/// Searches one value. Objects and lists are descended into. Two scalars are a respelling if they
+/// are equal although their text differs.
 fn compare(
     old: Option<Node<'_>>,
     new: Node<'_>,
     ty: TypeRef<'_>,
-    parent: Option<&Path<'_>>,
+    path: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
     if old.is_some_and(|old| old.text() == new.text()) {
         return;
     }
     if new.is_object() {
-        compare_members(old.filter(|old| old.is_object()), new, ty, parent, found);
+        compare_members(old.filter(|old| old.is_object()), new, ty, path, found);
     } else if new.is_array() {
-        let old = old.filter(|old| old.is_array());
-        let mut old = old.into_iter().flat_map(Node::children);
-        for (index, new) in new.children().enumerate() {
-            let step = Err(index);
+        let old_list = old.filter(|old| old.is_array());
+        let mut old_items = old_list.into_iter().flat_map(Node::children);
+        for (index, new_item) in new.children().enumerate() {
+            let step = Step::Index(index);
             compare(
-                old.next(),
-                new,
+                old_items.next(),
+                new_item,
                 ty.item(),
-                Some(&Path { parent, step }),
+                Some(&Path { parent: path, step }),
                 found,
             );
         }
     } else if old.is_some_and(|old| equal(old, new, ty, Quantities::ByValue)) {
-        found.push(respelling(parent, old, Some(new)));
+        found.push(respelling(path, old, Some(new)));
     }
 }
 
@@ -118,48 +145,57 @@ fn compare_members(
     old: Option<Node<'_>>,
     new: Node<'_>,
     ty: TypeRef<'_>,
-    parent: Option<&Path<'_>>,
+    path: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
-    // `zero` has the members that Go writes for an empty struct of this type.
-    let zero = old.and_then(|_| zero_value(ty));
+    // The members that Go writes for an empty struct of this type.
+    let empty_struct = old.and_then(|_| zero_value(ty));
     // Skip the type fields of the root, and the metadata that no field manager can own.
-    let ignored = match parent {
+    let ignored = match path {
         None => &["apiVersion", "kind"],
         Some(Path {
             parent: None,
-            step: Ok("metadata"),
+            step: Step::Key("metadata"),
         }) => UNOWNED_METADATA,
         Some(_) => &[],
     };
     // Whether Go would omit the member, or would write the same value for an empty struct.
     let is_zero = |member: Node<'_>| {
-        let written = zero.and_then(|zero| zero.get(member.key()));
-        let is_equal = |zero| {
+        let in_empty_struct = empty_struct.and_then(|members| members.get(member.key()));
+        let equals_member = |other| {
             equal(
                 member,
-                zero,
+                other,
                 ty.child_or_untyped(member.key()),
                 Quantities::AsText,
             )
         };
-        is_omitted(member, ty) || written.is_some_and(is_equal)
+        is_omitted(member, ty) || in_empty_struct.is_some_and(equals_member)
     };
-    let [old, new] = [old, Some(new)].map(|object| written_members(object, zero, ignored));
+    let old_members = written_members(old, empty_struct, ignored);
+    let new_members = written_members(Some(new), empty_struct, ignored);
     // `pair` has the old and the new member of this name. Either may be missing.
-    for (name, pair) in outer_join(old, new) {
-        let step = Ok(name);
-        let path = Some(&Path { parent, step });
+    for (name, pair) in outer_join(old_members, new_members) {
+        let step = Step::Key(name);
+        let member_path = Some(&Path { parent: path, step });
         match pair {
             (Some(old), Some(new)) if old.text() == new.text() => {}
-            (Some(old), None) if is_zero(old) => found.push(respelling(path, Some(old), None)),
-            (None, Some(new)) if is_zero(new) => found.push(respelling(path, None, Some(new))),
+            // One object writes a zero value where the other omits the member.
+            (Some(old), None) if is_zero(old) => {
+                found.push(respelling(member_path, Some(old), None))
+            }
+            (None, Some(new)) if is_zero(new) => {
+                found.push(respelling(member_path, None, Some(new)))
+            }
             // The member has changed to a value that Go omits, so it is removed from the new
             // object.
-            (_, Some(new)) if is_omitted(new, ty) => found.push(respelling(path, None, Some(new))),
+            (_, Some(new)) if is_omitted(new, ty) => {
+                found.push(respelling(member_path, None, Some(new)))
+            }
             // A new scalar is a real change, and has nothing inside it to search.
             (None, Some(new)) if !new.is_object() && !new.is_array() => {}
-            (old, Some(new)) => compare(old, new, ty.child_or_untyped(name), path, found),
+            (old, Some(new)) => compare(old, new, ty.child_or_untyped(name), member_path, found),
+            // A removed member is a real change.
             (_, None) => {}
         }
     }
@@ -168,8 +204,8 @@ fn compare_members(
 fn respelling(path: Option<&Path<'_>>, old: Option<Node<'_>>, new: Option<Node<'_>>) -> Respelling {
     let parse = |json: &str| serde_json::from_str(json).unwrap_or_default();
     let steps = std::iter::successors(path, |path| path.parent).map(|path| match path.step {
-        Ok(key) => parse(&format!("\"{key}\"")),
-        Err(index) => Value::from(index),
+        Step::Key(key) => parse(&format!("\"{key}\"")),
+        Step::Index(index) => Value::from(index),
     });
     let mut path = Vec::from_iter(steps);
     path.reverse();

@@ -1,7 +1,7 @@
-//! Tests that values are compared as Go would compare them after decoding. A *respelling* is a
-//! value that is equal in an old and a new object but written differently, such as `1Gi` and
-//! `1024Mi`. Resolving a respelling makes both objects use the same text. A *zero* is a field that
-//! has Go's zero value, such as `""` or `{}`.
+//! Tests that values are compared as Go would compare them after decoding.
+//!
+//! A *respelling* is a value that is equal in an old and a new object but written differently, such
+//! as `1Gi` and `1024Mi`.
 
 use serde_json::{Value, json};
 
@@ -15,89 +15,83 @@ fn memory(amount: &str) -> Value {
     pod(json!({"name": "a", "resources": {"limits": {"memory": amount}}}))
 }
 
-/// Calls `run` with both objects as tapes (indexed JSON text), and with the type Pod.
-fn with_tapes<T>(a: &Value, b: &Value, run: impl Fn(Node<'_>, Node<'_>, TypeRef<'_>) -> T) -> T {
-    let texts = [a, b].map(Value::to_string);
-    let [a, b] = texts
-        .each_ref()
-        .map(|text| Tape::new(text.as_bytes()).unwrap());
-    run(
-        a.root(),
-        b.root(),
-        Schema::get().of("io.k8s.api.core.v1.Pod"),
-    )
+/// Parses both objects, and calls `run` with their roots and with the type Pod.
+fn with_parsed<T>(a: &Value, b: &Value, run: impl Fn(Node<'_>, Node<'_>, TypeRef<'_>) -> T) -> T {
+    let (a_text, b_text) = (a.to_string(), b.to_string());
+    let a_tape = Tape::new(a_text.as_bytes()).unwrap();
+    let b_tape = Tape::new(b_text.as_bytes()).unwrap();
+    let pod_type = Schema::get().of("io.k8s.api.core.v1.Pod");
+    run(a_tape.root(), b_tape.root(), pod_type)
+}
+
+fn find_respellings(old: &Value, new: &Value) -> Vec<Respelling> {
+    with_parsed(old, new, |old, new, ty| respellings(Some(old), new, ty))
+}
+
+/// Makes both objects use the same text for each respelling.
+fn resolve_respellings(old: &mut Value, new: &mut Value) {
+    for respelling in find_respellings(old, new) {
+        respelling.resolve(old, new);
+    }
 }
 
 #[test]
 fn list_order_matters_for_equality_and_the_notation_of_a_value_does_not() {
     let plain = pod(json!({"name": "a"}));
     let args = |list: Value| pod(json!({"name": "a", "args": list}));
-    // `expected` says whether the two objects are equal. A pointer field in Go, such as
-    // `securityContext` or `priority`, differs from an absent field even if it is zero.
-    for (a, b, expected) in [
-        (memory("1Gi"), memory("1073741824"), true),
-        (memory("1Gi"), memory("1G"), false),
-        (memory("bad"), memory("worse"), false),
-        (args(json!(["1Gi"])), args(json!(["1073741824"])), false),
-        (args(json!(["x", "y"])), args(json!(["y", "x"])), false),
-        (args(json!(["x"])), args(json!(["x", "x"])), false),
-        (
-            plain.clone(),
-            pod(json!({"name": "a", "resources": {}})),
-            true,
-        ),
-        (
-            plain,
-            pod(json!({"name": "a", "securityContext": {}})),
-            false,
-        ),
-        (
-            json!({}),
-            json!({"spec": {"containers": []}, "status": {}}),
-            true,
-        ),
-        (json!({"x": 1}), json!({"x": 1.0}), true),
-        (
-            json!({"x": 1_i64 << 60}),
-            json!({"x": (1_i64 << 60) + 1}),
-            false,
-        ),
-        (json!({"x": null}), json!({}), false),
-        (
-            pod(json!({"tty": false, "workingDir": ""})),
-            pod(json!({})),
-            true,
-        ),
-        (json!({"spec": {"priority": 0}}), json!({"spec": {}}), false),
-    ] {
-        for (a, b) in [(&a, &b), (&b, &a)] {
-            let found = with_tapes(a, b, |a, b, ty| equal(a, b, ty, Quantities::ByValue));
-            assert_eq!(found, expected, "{a} {b}");
-        }
+    let equal_pairs = [
+        (memory("1Gi"), memory("1073741824")),
+        (json!({"x": 1}), json!({"x": 1.0})),
+        // An absent field equals Go's zero value.
+        (plain.clone(), pod(json!({"name": "a", "resources": {}}))),
+        (json!({}), json!({"spec": {"containers": []}, "status": {}})),
+        (pod(json!({"tty": false, "workingDir": ""})), pod(json!({}))),
+    ];
+    let different_pairs = [
+        (memory("1Gi"), memory("1G")),
+        // Invalid quantities are compared as text, and so are strings that are not quantities.
+        (memory("bad"), memory("worse")),
+        (args(json!(["1Gi"])), args(json!(["1073741824"]))),
+        (args(json!(["x", "y"])), args(json!(["y", "x"]))),
+        (args(json!(["x"])), args(json!(["x", "x"]))),
+        // These fields are pointers in Go, so a zero value differs from an absent field.
+        (plain, pod(json!({"name": "a", "securityContext": {}}))),
+        (json!({"spec": {"priority": 0}}), json!({"spec": {}})),
+        // These integers would be equal as floats.
+        (json!({"x": 1_i64 << 60}), json!({"x": (1_i64 << 60) + 1})),
+        // A Pod has no field `x`, so that field has no zero value.
+        (json!({"x": null}), json!({})),
+    ];
+    let are_equal =
+        |a: &Value, b: &Value| with_parsed(a, b, |a, b, ty| equal(a, b, ty, Quantities::ByValue));
+    for (a, b) in &equal_pairs {
+        assert!(are_equal(a, b) && are_equal(b, a), "{a} {b}");
+    }
+    for (a, b) in &different_pairs {
+        assert!(!are_equal(a, b) && !are_equal(b, a), "{a} {b}");
     }
 }
 
 #[test]
 fn a_zero_keeps_its_old_spelling_and_a_quantity_gets_its_new_one() {
     let plain = pod(json!({"name": "a"}));
-    let zero = pod(json!({"name": "a", "resources": {}}));
-    let omitted = pod(json!({"name": "a", "workingDir": ""}));
-    let respellings =
-        |old: Node<'_>, new: Node<'_>, ty: TypeRef<'_>| respellings(Some(old), new, ty);
+    // Both have a field with its zero value. Go writes an empty `resources`, but omits an empty
+    // `workingDir`.
+    let empty_struct = pod(json!({"name": "a", "resources": {}}));
+    let empty_text = pod(json!({"name": "a", "workingDir": ""}));
     // `expected` is what both objects must be once their respellings are resolved.
     for (mut old, mut new, expected) in [
-        (plain.clone(), omitted.clone(), plain.clone()),
-        (omitted.clone(), plain.clone(), omitted),
-        (plain.clone(), zero.clone(), plain.clone()),
-        (zero.clone(), plain, zero),
+        (plain.clone(), empty_text.clone(), plain.clone()),
+        (empty_text.clone(), plain.clone(), empty_text),
+        (plain.clone(), empty_struct.clone(), plain.clone()),
+        (empty_struct.clone(), plain, empty_struct),
         (memory("1Gi"), memory("1073741824"), memory("1073741824")),
     ] {
-        for respelling in with_tapes(&old, &new, respellings) {
-            respelling.resolve(&mut old, &mut new);
-        }
-        assert_eq!([&old, &new], [&expected; 2]);
+        resolve_respellings(&mut old, &mut new);
+        assert_eq!(old, expected);
+        assert_eq!(new, expected);
     }
-    assert!(with_tapes(&memory("1Gi"), &memory("2Gi"), respellings).is_empty());
+    assert!(find_respellings(&memory("1Gi"), &memory("2Gi")).is_empty());
 }
 
 #[test]
@@ -105,10 +99,9 @@ fn a_new_zero_that_go_omits_is_dropped() {
     let container = |directory| json!({"name": "a", "workingDir": directory});
     for mut old in [json!({}), pod(container("/"))] {
         let mut new = pod(container(""));
+        // This zero stays, because `priority` is a pointer in Go.
         new["spec"]["priority"] = 0.into();
-        for found in with_tapes(&old, &new, |old, new, ty| respellings(Some(old), new, ty)) {
-            found.resolve(&mut old, &mut new);
-        }
+        resolve_respellings(&mut old, &mut new);
         assert_eq!(
             new["spec"],
             json!({"containers": [{"name": "a"}], "priority": 0})

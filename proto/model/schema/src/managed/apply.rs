@@ -38,95 +38,92 @@ pub(super) fn apply(
         ));
     }
     let empty = json!({});
-    let base = live.unwrap_or(&empty);
-    let mut others = managers(live, ty, writer);
+    let live_or_empty = live.unwrap_or(&empty);
+    let mut others = live_entries(live, ty, writer);
 
+    // 1. Build the manager's new entry, and take its previous entry out of the list.
     let mut fields = walk::field_set(applied, ty);
     fields.restrict_to(writer.scope);
-    let applier = Entry::new(writer, true, fields);
-    let identity = applier.identity();
-    let previous = others
-        .iter()
-        .position(|entry| entry.identity() == identity)
-        .map(|index| others.remove(index));
+    let is_apply = true;
+    let new_entry = Entry::new(writer, is_apply, fields);
+    let previous_entry = take_previous_entry(&mut others, &new_entry);
 
-    let mut result = walk::merge(base, applied, ty);
-    restore_unowned_metadata(&mut result, base, applied);
-    if let Some(previous) = &previous {
-        result = prune(result, &previous.fields, &applier.fields, &others, ty);
+    // 2. Merge the objects, and remove the fields that the manager no longer sends.
+    let mut result = walk::merge(live_or_empty, applied, ty);
+    restore_unowned_metadata(&mut result, live_or_empty, applied);
+    if let Some(previous) = &previous_entry {
+        result = prune(result, &previous.fields, &new_entry.fields, &others, ty);
     }
     // Remove `managedFields` for now. The new entries are written at the end.
     entries::put(&mut result, Vec::new());
 
+    // 3. Fail if the write changes another manager's fields, unless it is forced.
     let changes = Changes::of_values(live, &result, ty, writer.scope)
         .ok_or_else(|| ApplyError::Malformed("the object is nested too deeply".into()))?;
-    let changed = changes.written();
-    let conflicts: Vec<(usize, FieldSet)> = others
-        .iter()
-        .enumerate()
-        .map(|(index, other)| (index, other.fields.intersection(&changed)))
-        .filter(|(_, conflicting)| !conflicting.is_empty())
-        .collect();
+    let conflicts = find_conflicts(&others, &changes.written());
     if !conflicts.is_empty() && !force {
         // kubectl may take over the fields that it set with client-side apply.
-        let allowed = last_applied::owned(base, ty, writer);
-        let refused = conflicts
-            .iter()
-            .map(|(index, conflicting)| (*index, conflicting.clone().minus(&allowed)));
-        let refused: Vec<(usize, FieldSet)> = refused
-            .filter(|(_, conflicting)| !conflicting.is_empty())
-            .collect();
+        let allowed = last_applied::owned(live_or_empty, ty, writer);
+        let refused = conflicts_except(&conflicts, &allowed);
         if !refused.is_empty() {
             return Err(conflict_error(&others, &refused));
         }
     }
-    for (index, conflicting) in &conflicts {
-        others[*index].fields.subtract(conflicting);
+
+    // 4. The other managers lose the conflicting fields and the removed ones.
+    for conflict in &conflicts {
+        others[conflict.owner].fields.subtract(&conflict.fields);
     }
     let removed = changes.removed();
     for other in &mut others {
         other.fields.subtract(&removed);
     }
-    others.push(applier);
+    others.push(new_entry);
     entries::put(&mut result, entries::encode(others));
     Ok(result)
+}
+
+/// The `managedFields` entries of the live object. If it has none, all its fields are assigned to
+/// [`BEFORE_FIRST_APPLY`].
+fn live_entries(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<Entry> {
+    let Some(live) = live else { return Vec::new() };
+    let stored = entries::decode(entries::of(live)).unwrap_or_default();
+    if !stored.is_empty() {
+        return stored;
+    }
+    // Creating the object would write all of its fields.
+    let creation = Changes::of_values(None, live, ty, writer.scope);
+    let all_fields = creation.unwrap_or_default().written();
+    let first_writer = Writer {
+        manager: BEFORE_FIRST_APPLY,
+        ..*writer
+    };
+    let is_apply = false;
+    vec![Entry::new(&first_writer, is_apply, all_fields)]
+}
+
+/// Removes the entry that `new_entry` replaces from `list`, and returns it.
+fn take_previous_entry(list: &mut Vec<Entry>, new_entry: &Entry) -> Option<Entry> {
+    let identity = new_entry.identity();
+    let index = list.iter().position(|entry| entry.identity() == identity)?;
+    Some(list.remove(index))
 }
 
 /// Undoes an applied `null` in metadata such as `creationTimestamp`, which no manager can own.
 /// kubectl prints `creationTimestamp: null` in manifests, and applying such a manifest must not
 /// clear the live value.
-fn restore_unowned_metadata(result: &mut Value, base: &Value, applied: &Value) {
+fn restore_unowned_metadata(result: &mut Value, live: &Value, applied: &Value) {
     let Some(metadata) = result.get_mut("metadata").and_then(Value::as_object_mut) else {
         return;
     };
     for key in UNOWNED_METADATA {
         if applied["metadata"].get(key).is_some_and(Value::is_null) {
-            match base["metadata"].get(key) {
-                Some(live) => metadata.insert((*key).to_owned(), live.clone()),
+            match live["metadata"].get(key) {
+                Some(value) => metadata.insert((*key).to_owned(), value.clone()),
                 None => metadata.remove(*key),
             };
         }
     }
-}
-
-/// The `managedFields` entries of the live object. If it has none, all its fields are assigned to
-/// [`BEFORE_FIRST_APPLY`].
-fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<Entry> {
-    let Some(live) = live else { return Vec::new() };
-    let managers = entries::decode(entries::of(live)).unwrap_or_default();
-    if !managers.is_empty() {
-        return managers;
-    }
-    let changes = Changes::of_values(None, live, ty, writer.scope);
-    let fields = changes.unwrap_or_default().written();
-    vec![Entry::new(
-        &Writer {
-            manager: BEFORE_FIRST_APPLY,
-            ..*writer
-        },
-        false,
-        fields,
-    )]
 }
 
 /// Removes the fields that the manager no longer sends, which are those in `previous` but not in
@@ -144,45 +141,72 @@ fn prune(
     // The sets include the parents of their fields, so that a struct is removed together with its
     // last field.
     let with_parents = |set: &FieldSet| walk::with_parent_fields(set, ty);
-    let fields = |value: &Value| with_parents(&walk::field_set(value, ty));
-    let without =
+    let fields_of = |value: &Value| with_parents(&walk::field_set(value, ty));
+    let merged_without =
         |to_remove: &FieldSet| walk::remove(&merged, to_remove, ty).unwrap_or_else(|| json!({}));
+    let merged_fields = fields_of(&merged);
 
-    let merged_fields = fields(&merged);
-    let mut previous = with_parents(previous);
+    let mut previously_applied = with_parents(previous);
     // `metadata` itself must never be removed, even with its last owned field. `metadata` also
     // holds fields without an owner, such as `resourceVersion` and some finalizers.
-    if let Some(metadata) = previous.children.get_mut("f:metadata") {
+    if let Some(metadata) = previously_applied.children.get_mut("f:metadata") {
         metadata.is_member = false;
     }
-    let mut owned = applied.clone();
+    let mut still_owned = applied.clone();
     for other in others {
-        owned.union(&other.fields);
+        still_owned.union(&other.fields);
     }
-    // As in Kubernetes, there are three steps. First, remove all previously applied fields. Second,
-    // restore those that some manager still owns. Third, restore the fields that were not applied
-    // previously, and were only lost together with a parent.
-    let pruned = without(&previous);
-    let pruned = without(
-        &merged_fields
-            .clone()
-            .minus(&fields(&pruned))
-            .minus(&with_parents(&owned)),
-    );
-    without(
-        &merged_fields
-            .minus(&fields(&pruned))
-            .intersection(&previous),
-    )
+
+    // As in Kubernetes, two trial removals narrow down the set of fields to remove. A trial shows
+    // which fields are really lost, since removing a field also removes its children.
+    let first_trial = merged_without(&previously_applied);
+    let lost_in_first = merged_fields.clone().minus(&fields_of(&first_trial));
+    // Spare the fields that some manager still owns.
+    let unowned = lost_in_first.minus(&with_parents(&still_owned));
+    let second_trial = merged_without(&unowned);
+    let lost_in_second = merged_fields.minus(&fields_of(&second_trial));
+    // Spare the fields that the manager never applied, such as defaults. They were lost only
+    // together with a parent, which may now stay.
+    merged_without(&lost_in_second.intersection(&previously_applied))
 }
 
-fn conflict_error(others: &[Entry], conflicts: &[(usize, FieldSet)]) -> ApplyError {
+/// The fields of one other manager that the write changes.
+struct Conflict {
+    /// The index of that manager's entry in `others`.
+    owner: usize,
+    fields: FieldSet,
+}
+
+fn find_conflicts(others: &[Entry], written: &FieldSet) -> Vec<Conflict> {
+    let mut conflicts = Vec::new();
+    for (owner, entry) in others.iter().enumerate() {
+        let fields = entry.fields.intersection(written);
+        if !fields.is_empty() {
+            conflicts.push(Conflict { owner, fields });
+        }
+    }
+    conflicts
+}
+
+/// Returns the conflicts that remain if the `allowed` fields do not count.
+fn conflicts_except(conflicts: &[Conflict], allowed: &FieldSet) -> Vec<Conflict> {
+    conflicts
+        .iter()
+        .map(|conflict| Conflict {
+            owner: conflict.owner,
+            fields: conflict.fields.clone().minus(allowed),
+        })
+        .filter(|conflict| !conflict.fields.is_empty())
+        .collect()
+}
+
+fn conflict_error(others: &[Entry], conflicts: &[Conflict]) -> ApplyError {
     let mut by_manager: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (index, conflicting) in conflicts.iter().take(MAX_NAMED_MANAGERS) {
+    for conflict in conflicts.iter().take(MAX_NAMED_MANAGERS) {
         by_manager
-            .entry(describe_manager(&others[*index]))
+            .entry(describe_manager(&others[conflict.owner]))
             .or_default()
-            .extend(conflicting.paths());
+            .extend(conflict.fields.paths());
     }
     let causes: Vec<ConflictCause> = by_manager
         .iter()

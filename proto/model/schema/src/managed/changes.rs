@@ -2,9 +2,7 @@
 //! field ownership from them.
 //!
 //! Fields are named by their keys in FieldsV1, the format of `managedFields`, such as `f:spec` or
-//! `k:{"name":"web"}`. The objects are read from a [`Tape`], an index over JSON text in which each
-//! value is a [`Node`]. A [`Scope`] limits the comparison to the fields that the write can own, and
-//! a [`ScopeCursor`] tracks which part of that scope applies at the current field.
+//! `k:{"name":"web"}`. A [`Scope`] limits the comparison to the fields that the write can own.
 //!
 //! The order of a list's items is not a field, so two objects can differ although no field has
 //! changed. Upstream: `structured-merge-diff/v6/typed/compare.go`.
@@ -22,6 +20,18 @@ use crate::tree::{ListKind, Shape, TypeRef};
 
 /// The tree of changed fields. Each [`Change`] refers to ranges of shared buffers, to avoid an
 /// allocation for each field.
+///
+/// The tree is built from the leaves up. `compare` handles one field, and recurses through
+/// `compare_members` or `compare_items`. Those `add` each changed child to the stack `pending`.
+/// When all children are done, `adopt_pending` moves them to `fields`. If `spec.paused` and
+/// `spec.replicas` have changed:
+///
+/// ```text
+/// after comparing      pending               fields
+/// the members of spec  f:paused f:replicas
+/// spec                 f:spec                f:paused f:replicas
+/// the root                                   f:paused f:replicas f:spec
+/// ```
 #[derive(Default)]
 pub(super) struct Changes {
     /// The FieldsV1 keys of all fields, escaped for JSON and concatenated.
@@ -70,16 +80,18 @@ impl Changes {
         let pair = (Some(old.unwrap_or(Node::empty_object())), Some(new));
         // Skip the fields in `TYPE_META` and `UNOWNED_METADATA`, because no manager can own them.
         for (name, pair) in differing_members(pair, ty, TYPE_META) {
-            let Some(position) = scope.root().enter(name) else {
+            let Some(cursor) = scope.root().enter(name) else {
                 continue;
             };
-            let (key, ty) = (changes.member_key(name), ty.child_or_untyped(name));
+            let key = changes.push_member_key(name);
+            let ty = ty.child_or_untyped(name);
             let change = if name == "metadata" {
-                let first = changes.pending.len();
-                changes.compare_members(pair, ty, position, UNOWNED_METADATA);
-                changes.adopt_pending(first)
+                // `metadata` itself never counts as written or removed. Only its members do.
+                let first_child = changes.pending.len();
+                changes.compare_members(pair, ty, cursor, UNOWNED_METADATA);
+                changes.adopt_pending(first_child)
             } else {
-                changes.compare(pair, ty, position)
+                changes.compare(pair, ty, cursor)
             };
             changes.add(key, change);
         }
@@ -124,22 +136,23 @@ impl Changes {
     }
 
     pub(super) fn written(&self) -> FieldSet {
-        self.set(&self.root, |change| change.is_written)
+        self.field_set(&self.root, |change| change.is_written)
     }
 
     pub(super) fn removed(&self) -> FieldSet {
-        self.set(&self.root, |change| change.is_removed)
+        self.field_set(&self.root, |change| change.is_removed)
     }
 
     /// Returns the set of the fields at and below `change` for which `is_member` is true.
-    fn set(&self, change: &Change, is_member: fn(&Change) -> bool) -> FieldSet {
+    fn field_set(&self, change: &Change, is_member: fn(&Change) -> bool) -> FieldSet {
         let mut set = FieldSet {
             is_member: is_member(change),
             ..FieldSet::default()
         };
         for (key, child) in self.children(change) {
-            let key = serde_json::from_str(&format!("\"{key}\"")).unwrap_or_default();
-            set.put(key, self.set(child, is_member));
+            // Parsing the key as a JSON string removes its escapes.
+            let unescaped = serde_json::from_str(&format!("\"{key}\"")).unwrap_or_default();
+            set.put(unescaped, self.field_set(child, is_member));
         }
         set
     }
@@ -148,7 +161,7 @@ impl Changes {
         &self.keys[range.clone()]
     }
 
-    fn member_key(&mut self, name: &str) -> Range<usize> {
+    fn push_member_key(&mut self, name: &str) -> Range<usize> {
         let start = self.keys.len();
         self.keys.extend(["f:", name]);
         start..self.keys.len()
@@ -161,10 +174,11 @@ impl Changes {
         }
     }
 
-    /// Returns a new field whose children are the pending fields from the index `first` onwards.
-    fn adopt_pending(&mut self, first: usize) -> Change {
+    /// Returns a new field whose children are the pending fields from the index `first_child`
+    /// onwards.
+    fn adopt_pending(&mut self, first_child: usize) -> Change {
         let start = self.fields.len();
-        self.fields.extend(self.pending.drain(first..));
+        self.fields.extend(self.pending.drain(first_child..));
         Change {
             children: start..self.fields.len(),
             ..Change::default()
@@ -173,22 +187,23 @@ impl Changes {
 
     /// Compares the old and the new value of one field. `None` in `pair` means that the value is
     /// absent.
-    fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, position: ScopeCursor) -> Change {
+    fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, cursor: ScopeCursor) -> Change {
         let (old, new) = pair;
         let values = || old.into_iter().chain(new).filter(|value| !value.is_null());
-        let first = self.pending.len();
+        let first_child = self.pending.len();
         match ty.shape() {
             Shape::Struct { atomic: false, .. }
             | Shape::Map { atomic: false, .. }
             | Shape::Untyped { atomic: false }
                 if values().all(Node::is_object) =>
             {
-                self.compare_members(pair, ty, position, &[]);
+                self.compare_members(pair, ty, cursor, &[]);
             }
             Shape::List {
                 kind: ListKind::Set | ListKind::Map(_),
                 ..
-            } if values().all(Node::is_array) => self.compare_items(pair, ty, position),
+            } if values().all(Node::is_array) => self.compare_items(pair, ty, cursor),
+            // The value is owned as a whole: it is a scalar, is atomic, or does not match its type.
             _ => {
                 let is_same = |new| old.is_some_and(|old| equal(old, new, ty, Quantities::AsText));
                 return Change {
@@ -198,15 +213,16 @@ impl Changes {
                 };
             }
         }
-        let parent = self.adopt_pending(first);
+        let parent = self.adopt_pending(first_child);
         // A change between `null` and an empty map or list changes no child, so it counts as a
         // write of the field itself.
-        let is_replaced = parent.children.is_empty()
-            && old
-                .zip(new)
-                .is_some_and(|(old, new)| old.is_null() != new.is_null());
+        let is_written = match (old, new) {
+            (Some(old), Some(new)) => parent.children.is_empty() && old.is_null() != new.is_null(),
+            (None, Some(_)) => true,
+            (_, None) => false,
+        };
         Change {
-            is_written: is_replaced || old.is_none() && new.is_some(),
+            is_written,
             is_removed: old.is_some() && new.is_none(),
             ..parent
         }
@@ -216,19 +232,39 @@ impl Changes {
         &mut self,
         pair: Pair<'_>,
         ty: TypeRef<'_>,
-        position: ScopeCursor,
+        cursor: ScopeCursor,
         ignored: &'static [&'static str],
     ) {
         for (name, pair) in differing_members(pair, ty, ignored) {
-            if let Some(position) = position.enter(name) {
-                let key = self.member_key(name);
-                let change = self.compare(pair, ty.child_or_untyped(name), position);
+            if let Some(cursor) = cursor.enter(name) {
+                let key = self.push_member_key(name);
+                let change = self.compare(pair, ty.child_or_untyped(name), cursor);
                 self.add(key, change);
             }
         }
     }
 
-    fn compare_items(&mut self, (old, new): Pair<'_>, ty: TypeRef<'_>, position: ScopeCursor) {
+    /// Compares two lists of the type `set` or `map`. The items of both are sorted together by key,
+    /// and each group with one key is then compared as one field.
+    fn compare_items(&mut self, lists: Pair<'_>, ty: TypeRef<'_>, cursor: ScopeCursor) {
+        let items = self.sorted_items(lists, ty);
+        let mut rest = &items[..];
+        while let Some(Item { key, .. }) = rest.first() {
+            let count = rest
+                .iter()
+                .take_while(|item| self.key(&item.key) == self.key(key))
+                .count();
+            let group = &rest[..count];
+            rest = &rest[count..];
+            let old_count = group.partition_point(|item| !item.is_new);
+            let (old, new) = group.split_at(old_count);
+            let change = self.compare_group(old, new, ty.item(), cursor);
+            self.add(key.clone(), change);
+        }
+    }
+
+    /// Returns the items of both lists, sorted by key.
+    fn sorted_items<'a>(&mut self, (old, new): Pair<'a>, ty: TypeRef<'_>) -> Vec<Item<'a>> {
         let mut items = Vec::new();
         for (is_new, list) in [(false, old), (true, new)] {
             for (index, value) in list.into_iter().flat_map(Node::children).enumerate() {
@@ -241,32 +277,38 @@ impl Changes {
                 });
             }
         }
+        // The sort is stable, so the old items of a key stay ahead of its new ones.
         items.sort_by(|a, b| order(self.key(&a.key), self.key(&b.key)));
-        let mut rest = &items[..];
-        while let Some(Item { key, .. }) = rest.first() {
-            let count = rest
-                .iter()
-                .take_while(|item| self.key(&item.key) == self.key(key))
-                .count();
-            let group = &rest[..count];
-            rest = &rest[count..];
-            let (old, new) = group.split_at(group.partition_point(|item| !item.is_new));
-            let is_same = |(old, new): (&Item<'_>, &Item<'_>)| {
-                equal(old.value, new.value, ty.item(), Quantities::AsText)
-            };
-            if old.len() == new.len() && old.iter().zip(new).all(is_same) {
-                continue;
-            }
-            // Items with the same key cannot be told apart. They count as one field without
-            // children.
-            let mut change = match (single_item(old), single_item(new)) {
-                (None, None) => Change::default(),
-                pair => self.compare(pair, ty.item(), position),
-            };
-            change.is_removed |= old.len() > 1 && new.len() <= 1;
-            change.is_written |= new.len() > 1;
-            self.add(key.clone(), change);
+        items
+    }
+
+    /// Compares the old and the new items that have one key.
+    fn compare_group<'a>(
+        &mut self,
+        old: &[Item<'a>],
+        new: &[Item<'a>],
+        item_type: TypeRef<'_>,
+        cursor: ScopeCursor,
+    ) -> Change {
+        let is_same = |(old, new): (&Item<'_>, &Item<'_>)| {
+            equal(old.value, new.value, item_type, Quantities::AsText)
+        };
+        if old.len() == new.len() && old.iter().zip(new).all(is_same) {
+            return Change::default();
         }
+        // Usually each list has at most one item with this key. Duplicates cannot be told apart, so
+        // they count as one field without children.
+        let mut change = match (single_item(old), single_item(new)) {
+            (None, None) => Change::default(),
+            pair => self.compare(pair, item_type, cursor),
+        };
+        let (had_duplicates, has_duplicates) = (old.len() > 1, new.len() > 1);
+        if has_duplicates {
+            change.is_written = true;
+        } else if had_duplicates {
+            change.is_removed = true;
+        }
+        change
     }
 }
 
@@ -280,20 +322,22 @@ fn single_item<'a>(items: &[Item<'a>]) -> Option<Node<'a>> {
 /// Appends the escaped FieldsV1 key of a list's item: `v:VALUE` in a set, `k:{KEY FIELDS}` in a map
 /// list, or `i:INDEX` if the item has none of its key fields.
 fn push_item_key(out: &mut String, item: Node<'_>, index: usize, kind: &ListKind) {
-    let ListKind::Map(keys) = kind else {
+    let ListKind::Map(key_fields) = kind else {
         out.push_str("v:");
         return push_escaped(out, item.text());
     };
     let start = out.len();
-    // This yields the list's key fields in alphabetical order, without allocating.
-    let next_key = |name: &str| {
-        keys.iter()
-            .filter(|key| &*key.name > name)
-            .min_by_key(|key| &key.name)
+    let field_after = |name: &str| {
+        key_fields
+            .iter()
+            .filter(|field| &*field.name > name)
+            .min_by_key(|field| &field.name)
     };
-    for key in std::iter::successors(next_key(""), |key| next_key(&key.name)) {
+    // Unlike sorting, a repeated search for the next name needs no allocation.
+    let alphabetical = std::iter::successors(field_after(""), |field| field_after(&field.name));
+    for field in alphabetical {
         let default;
-        let value = match (item.get(&key.name), &key.default) {
+        let value = match (item.get(&field.name), &field.default) {
             (Some(value), _) => value.text(),
             (None, Some(value)) => {
                 default = value.to_string();
@@ -302,7 +346,7 @@ fn push_item_key(out: &mut String, item: Node<'_>, index: usize, kind: &ListKind
             (None, None) => continue,
         };
         let separator = if out.len() == start { "k:{" } else { "," };
-        out.extend([separator, "\\\"", &key.name, "\\\":"]);
+        out.extend([separator, "\\\"", &field.name, "\\\":"]);
         push_escaped(out, value);
     }
     if out.len() == start {

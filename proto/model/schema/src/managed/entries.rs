@@ -127,20 +127,22 @@ pub(super) fn decode_sent(list: &Value) -> Option<Vec<Entry>> {
                 .as_str()
                 .is_some_and(|text| !text.is_empty())
     };
-    decode(Some(list)).filter(|_| {
-        list.as_array()
-            .is_some_and(|all| all.iter().all(is_complete))
-    })
+    if !list.as_array()?.iter().all(is_complete) {
+        return None;
+    }
+    decode(Some(list))
 }
 
 /// Encodes entries in Kubernetes' order, without those that own nothing. If several have the same
 /// identity, only the last is kept.
 pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
+    // `retain` would keep the first of each identity, so it runs on the reversed list.
     let mut seen = HashSet::new();
     entries.reverse();
     entries.retain(|entry| seen.insert(entry.identity()) && !entry.fields.is_empty());
     entries.reverse();
     cap(&mut entries);
+    // `Apply` entries come first, and then the oldest.
     entries.sort_by_cached_key(|entry| {
         let Entry {
             time,
@@ -165,7 +167,13 @@ pub(super) fn same_owners(a: &[u8], b: &[u8]) -> bool {
         entries.sort_by_cached_key(Entry::identity);
         Some(entries)
     };
-    a == b || owners(a).is_some_and(|a| Some(a) == owners(b))
+    if a == b {
+        return true;
+    }
+    let Some(owners_of_a) = owners(a) else {
+        return false;
+    };
+    Some(owners_of_a) == owners(b)
 }
 
 /// Sets `metadata.managedFields`, or removes it if there are no entries.
@@ -174,16 +182,21 @@ pub(crate) fn put(object: &mut Value, entries: Vec<Value>) {
         return;
     };
     let metadata = object.entry("metadata").or_insert_with(|| json!({}));
-    match metadata.as_object_mut() {
-        Some(metadata) if entries.is_empty() => drop(metadata.remove("managedFields")),
-        Some(metadata) => drop(metadata.insert("managedFields".into(), entries.into())),
-        None => {}
+    let Some(metadata) = metadata.as_object_mut() else {
+        return;
+    };
+    if entries.is_empty() {
+        metadata.remove("managedFields");
+    } else {
+        metadata.insert("managedFields".into(), entries.into());
     }
 }
 
 /// If there are too many `Update` entries, merges the oldest entries into one bucket for each API
-/// version. A bucket is an entry of the manager [`ANCIENT_MANAGER`].
+/// version. A bucket is an entry of the manager [`ANCIENT_MANAGER`]. With 11 entries of one
+/// version, the oldest is renamed to become the bucket, and the second oldest is merged into it.
 fn cap(entries: &mut Vec<Entry>) {
+    // All numbers in `updates`, `merged` and `buckets` are indexes into `entries`.
     let mut updates: Vec<usize> = (0..entries.len())
         .filter(|index| !entries[*index].is_apply)
         .collect();
@@ -194,12 +207,14 @@ fn cap(entries: &mut Vec<Entry>) {
     let mut excess = updates.len() - MAX_UPDATE_MANAGERS;
     let mut merged = HashSet::new();
     let mut buckets: HashMap<String, usize> = HashMap::new();
+    // Find the buckets that earlier writes created.
     for index in updates.iter().rev() {
         let entry = &entries[*index];
         if entry.manager == ANCIENT_MANAGER && entry.subresource.is_empty() {
             buckets.insert(entry.api_version.clone(), *index);
         }
     }
+    // Merge entries, the oldest first, until few enough remain.
     for index in updates {
         if excess == 0 {
             break;
@@ -224,6 +239,11 @@ fn cap(entries: &mut Vec<Entry>) {
             }
         }
     }
-    let mut indices = 0..;
-    entries.retain(|_| indices.next().is_none_or(|index| !merged.contains(&index)));
+    // Remove the entries that were merged into a bucket.
+    let mut index = 0;
+    entries.retain(|_| {
+        let is_merged = merged.contains(&index);
+        index += 1;
+        !is_merged
+    });
 }

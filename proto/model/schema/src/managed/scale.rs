@@ -20,7 +20,7 @@ pub const REPLICAS: &str = ".spec.replicas";
 /// Copies the ownership of the replicas field from the workload `parent` to `scale`. `path` is the
 /// field's path in `parent`.
 pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
-    let owners = owners(parent, &field(path), REPLICAS, SCALE_VERSION);
+    let owners = translated_owners(parent, &singleton(path), REPLICAS, SCALE_VERSION);
     entries::put(scale, entries::encode(owners));
 }
 
@@ -29,43 +29,59 @@ pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
 /// manager has no entry left in `scale`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
-    let mut owners = owners(scale, &field(REPLICAS), path, api_version);
-    let (mut all, replicas) = (managers(parent), field(path));
-    let scale_managers = managers(scale);
-    for entry in all.iter_mut().filter(|entry| owns(entry, &replicas)) {
-        // An entry that records an earlier update of the subresource in another API version matches
-        // no owner. That entry therefore loses the field, and is replaced by an entry in this
-        // request's version.
+    let mut new_owners = translated_owners(scale, &singleton(REPLICAS), path, api_version);
+    let mut parent_entries = entries_of(parent);
+    let replicas = singleton(path);
+    let scale_entries = entries_of(scale);
+    // Decide for each old owner of the field whether it keeps the field.
+    for entry in parent_entries
+        .iter_mut()
+        .filter(|entry| owns(entry, &replicas))
+    {
+        // An earlier update of the subresource in another API version loses the field. An entry in
+        // this request's version replaces it.
         let changes_version =
             !entry.is_apply && entry.subresource == "scale" && entry.api_version != api_version;
-        let is_same = |owner: &Entry| {
-            !changes_version
-                && (&owner.manager, owner.is_apply, &owner.subresource)
-                    == (&entry.manager, entry.is_apply, &entry.subresource)
+        if changes_version {
+            entry.fields.subtract(&replicas);
+            continue;
+        }
+        let is_same = |other: &Entry| {
+            other.manager == entry.manager
+                && other.is_apply == entry.is_apply
+                && other.subresource == entry.subresource
         };
-        match owners.iter().position(is_same) {
-            Some(index) => entry.time = owners.swap_remove(index).time,
-            None if scale_managers.iter().any(is_same) => {}
+        match new_owners.iter().position(is_same) {
+            // The manager still owns the field. It needs no second entry, only the new time.
+            Some(index) => entry.time = new_owners.swap_remove(index).time,
+            // The manager still has an entry in the Scale, so it keeps the field.
+            None if scale_entries.iter().any(is_same) => {}
             None => entry.fields.subtract(&replicas),
         }
     }
-    all.append(&mut owners);
-    entries::put(parent, entries::encode(all));
+    // The remaining managers did not own the field before.
+    parent_entries.append(&mut new_owners);
+    entries::put(parent, entries::encode(parent_entries));
 }
 
-/// The managers of `object` that own `replicas`. Their entries are rewritten to own only the field
-/// at `path`, in `api_version`.
-fn owners(object: &Value, replicas: &FieldSet, path: &str, api_version: &str) -> Vec<Entry> {
-    let mut owners = managers(object);
+/// Returns the entries of `object` that own `replicas`, rewritten to own only the field at `path`,
+/// in `api_version`.
+fn translated_owners(
+    object: &Value,
+    replicas: &FieldSet,
+    path: &str,
+    api_version: &str,
+) -> Vec<Entry> {
+    let mut owners = entries_of(object);
     owners.retain(|entry| owns(entry, replicas));
     for entry in &mut owners {
-        entry.fields = field(path);
+        entry.fields = singleton(path);
         api_version.clone_into(&mut entry.api_version);
     }
     owners
 }
 
-fn managers(object: &Value) -> Vec<Entry> {
+fn entries_of(object: &Value) -> Vec<Entry> {
     entries::decode(entries::of(object)).unwrap_or_default()
 }
 
@@ -74,7 +90,7 @@ fn owns(entry: &Entry, field: &FieldSet) -> bool {
 }
 
 /// The set that contains only the field at `path`.
-fn field(path: &str) -> FieldSet {
+fn singleton(path: &str) -> FieldSet {
     let leaf = FieldSet {
         is_member: true,
         ..FieldSet::default()

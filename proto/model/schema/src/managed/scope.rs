@@ -56,22 +56,25 @@ impl ScopeCursor {
     /// Descends into the field `name`. Returns `None` if that field is out of scope.
     pub(super) fn enter(self, name: &str) -> Option<Self> {
         let (Scope::Except(paths) | Scope::Only(paths)) = self.scope;
-        let is_inclusive = matches!(self.scope, Scope::Only(_));
+        // The results for a field that is listed in `paths`, and for one that no path mentions.
+        let everything_below = Some(Scope::ALL.root());
+        let (if_listed, if_unlisted) = match self.scope {
+            Scope::Only(_) => (everything_below, None),
+            Scope::Except(_) => (None, everything_below),
+        };
         for path in paths {
             let rest = path.strip_prefix(self.prefix);
             match rest.and_then(|rest| rest.strip_prefix(name)) {
-                // The path ends at this field. With `Only`, everything below the field is in scope.
-                // With `Except`, nothing is.
-                Some("") => return is_inclusive.then(|| Scope::ALL.root()),
+                Some("") => return if_listed,
                 // The path continues below this field.
                 Some(rest) if rest.starts_with('.') => {
-                    let prefix = &path[..=path.len() - rest.len()];
+                    let dot_index = path.len() - rest.len();
+                    let prefix = &path[..=dot_index];
                     return Some(Self { prefix, ..self });
                 }
                 _ => {}
             }
         }
-        // No path mentions this field.
-        (!is_inclusive).then(|| Scope::ALL.root())
+        if_unlisted
     }
 }

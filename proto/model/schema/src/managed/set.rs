@@ -81,16 +81,19 @@ impl FieldSet {
 
     /// Removes the paths of `other`. Removing a path does not remove the paths below it.
     pub(crate) fn subtract(&mut self, other: &FieldSet) {
-        self.is_member &= !other.is_member;
+        if other.is_member {
+            self.is_member = false;
+        }
         // Iterate over the smaller set. Otherwise, subtracting one large set from the small sets of
         // many managers would take quadratic time.
         if self.children.len() < other.children.len() {
-            return self.children.retain(|key, ours| {
+            self.children.retain(|key, ours| {
                 if let Some(theirs) = other.children.get(key) {
                     ours.subtract(theirs);
                 }
                 !ours.is_empty()
             });
+            return;
         }
         for (key, theirs) in &other.children {
             if let Some(ours) = self.children.get_mut(key) {
@@ -140,9 +143,15 @@ impl FieldSet {
     /// and `ScopeCursor::enter` returns `None` for a field outside the scope.
     fn restrict(&mut self, position: ScopeCursor) {
         self.children.retain(|key, child| {
-            let name = key.strip_prefix("f:");
-            let inner = name.map_or(Some(position), |name| position.enter(name));
-            inner.inspect(|inner| child.restrict(*inner)).is_some() && !child.is_empty()
+            let inner = match key.strip_prefix("f:") {
+                Some(name) => position.enter(name),
+                None => Some(position),
+            };
+            let Some(inner) = inner else {
+                return false;
+            };
+            child.restrict(inner);
+            !child.is_empty()
         });
     }
 

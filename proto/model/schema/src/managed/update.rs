@@ -1,5 +1,10 @@
 //! Updates `managedFields` for a create, an update or a patch. The manager that changes a field
-//! becomes its only owner.
+//! becomes its only owner. If the manager `two` changes `data.a`, the owned fields become:
+//!
+//! ```text
+//! one: {"f:data":{"f:a":{},"f:b":{}}}  ->  one: {"f:data":{"f:b":{}}}
+//!                                          two: {"f:data":{"f:a":{}}}
+//! ```
 //!
 //! This runs for every write, so it avoids decoding the `managedFields` list. It walks the JSON
 //! text through a [`Tape`], an index in which each value is a [`Node`], and copies untouched fields
@@ -39,50 +44,60 @@ struct Entry<'a> {
 /// Returns the list that the client sent, in normalised form, if that list is valid and differs
 /// from the stored one. `None` means that the update starts from the stored list.
 pub(super) fn replacement_list(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
-    let sent = serde_json::from_slice(sent.filter(|sent| *sent != stored)?).ok()?;
-    entries::decode_sent(&sent).map(normal_text)
+    let sent = sent?;
+    if sent == stored {
+        return None;
+    }
+    let parsed = serde_json::from_slice(sent).ok()?;
+    entries::decode_sent(&parsed).map(normalised_text)
 }
 
 /// Returns `list` updated for a write. `changes` is the tree of the fields that the write changed,
 /// and `writer` identifies the manager that made it.
 pub(super) fn update(list: &[u8], changes: &Changes, writer: &Writer<'_>) -> String {
-    let rewritten = |list: &[u8]| rewrite(Tape::new(list)?.root(), changes, writer);
-    rewritten(list)
-        .or_else(|| rewritten(normalised(list).as_bytes()))
-        .unwrap_or_else(|| "[]".to_owned())
+    let try_rewrite = |text: &[u8]| rewrite(Tape::new(text)?.root(), changes, writer);
+    if let Some(updated) = try_rewrite(list) {
+        return updated;
+    }
+    try_rewrite(normalised(list).as_bytes()).unwrap_or_else(|| "[]".to_owned())
 }
 
 /// Decodes and encodes a list, which also merges the oldest updates if there are too many. A list
 /// that cannot be decoded becomes `[]`.
 fn normalised(list: &[u8]) -> String {
     let list = serde_json::from_slice(list).ok();
-    normal_text(entries::decode(list.as_ref()).unwrap_or_default())
+    normalised_text(entries::decode(list.as_ref()).unwrap_or_default())
 }
 
-fn normal_text(entries: Vec<entries::Entry>) -> String {
+fn normalised_text(entries: Vec<entries::Entry>) -> String {
     Value::from(entries::encode(entries)).to_string()
 }
 
 /// Updates the list as text. Returns `None` if the list must first be normalised.
+///
+/// 1. The writer gets a new entry, which takes over the fields of its earlier entry.
+/// 2. [`write_fields`] writes each entry's new FieldsV1. Entries that own nothing are dropped.
+/// 3. The entries are sorted and written out.
 fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<String> {
     let mut entries = list
         .children()
         .map(Entry::read)
         .collect::<Option<Vec<_>>>()?;
-    let list = list.text();
+    let old_text = list.text();
     if changes.is_empty() {
-        return Some(list.to_owned());
+        return Some(old_text.to_owned());
     }
 
     let now = format_time(writer.now);
     let quoted_manager = serde_json::to_string(writer.manager).ok()?;
+    let escaped_manager = &quoted_manager[1..quoted_manager.len() - 1];
     // The writer needs a new entry only if it added or modified a field, not if it only removed
     // some.
     if changes.has_written() {
         let mut writer_entry = Entry {
             operation: "Update",
             time: &now,
-            manager: &quoted_manager[1..quoted_manager.len() - 1],
+            manager: escaped_manager,
             api_version: writer.api_version,
             subresource: writer.subresource,
             is_writer: true,
@@ -95,7 +110,7 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
         entries.push(writer_entry);
     }
 
-    let mut fields = String::with_capacity(list.len() + changes.encoded_size());
+    let mut fields = String::with_capacity(old_text.len() + changes.encoded_size());
     entries.retain_mut(|entry| {
         let start = fields.len();
         let owns_any = write_fields(
@@ -108,7 +123,7 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
         entry.new_fields = start..fields.len();
         owns_any
     });
-    entries.sort_by(Entry::order);
+    entries.sort_by(Entry::compare);
 
     let mut out = String::with_capacity(fields.len() + 256 * entries.len());
     out.push('[');
@@ -117,6 +132,7 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
     }
     out.push(']');
     let updates = entries.iter().filter(|entry| entry.operation == "Update");
+    // Merging the oldest entries is rare, and is left to the code that decodes the list.
     if updates.count() > MAX_UPDATE_MANAGERS {
         return Some(normalised(out.as_bytes()));
     }
@@ -140,8 +156,9 @@ impl<'a> Entry<'a> {
             && string("fieldsType") == "FieldsV1"
             // Normalising drops a time with a negative year.
             && !entry.time.starts_with('-')
+            // The root is the object itself, which no manager owns.
             && !is_owned(fields)
-            && is_normal(fields);
+            && are_fields_normalised(fields);
         is_normalised.then_some(entry)
     }
 
@@ -154,7 +171,7 @@ impl<'a> Entry<'a> {
         ]
     }
 
-    fn order(&self, other: &Self) -> Ordering {
+    fn compare(&self, other: &Self) -> Ordering {
         (self.operation, self.time)
             .cmp(&(other.operation, other.time))
             .then_with(|| order(self.manager, other.manager))
@@ -185,11 +202,12 @@ impl<'a> Entry<'a> {
 
 /// Whether decoding and encoding this FieldsV1 would give the same text. Every key other than `.`
 /// must start with a lowercase letter, so that `.` always sorts first.
-fn is_normal(fields: Node<'_>) -> bool {
+fn are_fields_normalised(fields: Node<'_>) -> bool {
     fields.is_object()
         && fields.children().all(|field| match field.key().as_bytes() {
+            // The marker appears only beside other keys.
             b"." => field.text() == "{}" && fields.children().nth(1).is_some(),
-            [b'a'..=b'z', ..] => is_normal(field),
+            [b'a'..=b'z', ..] => are_fields_normalised(field),
             _ => false,
         })
 }
@@ -228,19 +246,21 @@ fn write_fields(
     // Only the writer can gain fields. For any other manager, only the fields that it owns are
     // looked up in the changes, so a large change stays cheap even with many entries.
     let written = is_writer.then(|| changes.children(change));
-    for (key, (owned, inner)) in outer_join(children, written.into_iter().flatten()) {
-        if let Some(inner) = inner.or_else(|| changes.child(change, key)) {
+    for (key, (owned_child, child_change)) in outer_join(children, written.into_iter().flatten()) {
+        if let Some(child_change) = child_change.or_else(|| changes.child(change, key)) {
+            // The write changed this child. Write it, and undo that if nothing in it is owned.
             let before = out.len();
             begin_member(out, key);
-            if !write_fields(out, owned, changes, inner, is_writer) {
+            if !write_fields(out, owned_child, changes, child_change, is_writer) {
                 out.truncate(before);
             }
-        } else if let Some(untouched) = owned {
+        } else if let Some(untouched) = owned_child {
             untouched.copy_member(out);
         }
     }
     let owns_children = out.len() > children_start;
     if !owns_children {
+        // An owned leaf is written as `{}`, without the marker.
         out.truncate(start);
     }
     out.push('}');

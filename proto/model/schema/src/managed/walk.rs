@@ -59,7 +59,8 @@ fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
             let mut found: Vec<(&str, &Value)> = keys
                 .iter()
                 .filter_map(|key| {
-                    Some((&*key.name, item.get(&*key.name).or(key.default.as_ref())?))
+                    let value = item.get(&*key.name).or(key.default.as_ref())?;
+                    Some((&*key.name, value))
                 })
                 .collect();
             if found.is_empty() {
@@ -90,6 +91,8 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> FieldSet {
                 let child_type = ty.child_or_untyped(key);
                 let mut inner = field_set(value, child_type);
                 let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
+                // A struct field with content, such as `spec`, is only a path to its children. A
+                // map key or an empty field is a member itself.
                 inner.is_member |= empty || !is_struct_field(ty, key);
                 set.put(field_key(key), inner);
             }
@@ -114,14 +117,23 @@ pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
             Some(format!(".{key}{rest}"))
         }),
         Value::Array(items) => {
-            let (mut seen, has_keys) = (HashSet::new(), matches!(form(value, ty), Form::List(_)));
-            items.iter().enumerate().find_map(|(index, item)| {
-                let key = has_keys.then(|| item_key(item, index, ty.list_kind()));
-                if key.is_some_and(|key| key.starts_with("i:") || !seen.insert(key)) {
-                    return Some(String::new());
+            let has_keys = matches!(form(value, ty), Form::List(_));
+            let mut seen = HashSet::new();
+            for (index, item) in items.iter().enumerate() {
+                if has_keys {
+                    let key = item_key(item, index, ty.list_kind());
+                    let lacks_key_fields = key.starts_with("i:");
+                    let is_duplicate = !seen.insert(key);
+                    if lacks_key_fields || is_duplicate {
+                        // The empty path stands for this list, and the callers prepend their steps.
+                        return Some(String::new());
+                    }
                 }
-                Some(format!("[{index}]{}", ambiguous_list(item, ty.item())?))
-            })
+                if let Some(rest) = ambiguous_list(item, ty.item()) {
+                    return Some(format!("[{index}]{rest}"));
+                }
+            }
+            None
         }
         _ => None,
     }
@@ -154,6 +166,16 @@ pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
 
 /// Merges two lists by their items' keys. Applied items get the order of `applied`, and items that
 /// are only in `live` keep their position among their neighbours.
+///
+/// The loop advances through `live` until it reaches the next item that `applied` expects, and then
+/// takes one item from `applied`. For the live list `a x b` and the applied list `b a`:
+///
+/// ```text
+/// live a     skipped, because b is expected first
+/// live x     copied, because it is not applied      x
+/// live b     expected, so applied b is merged       x b
+/// (end)      applied a is merged                    x b a
+/// ```
 fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value> {
     let kind = ty.list_kind();
     let keys = |list: &[Value]| -> Vec<String> {
@@ -165,12 +187,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
     let (live_keys, applied_keys) = (keys(live), keys(applied));
     let live_items: HashMap<&str, &Value> =
         live_keys.iter().map(String::as_str).zip(live).collect();
-    let mut seen = HashSet::new();
-    let repeated: HashSet<&str> = live_keys
-        .iter()
-        .map(String::as_str)
-        .filter(|key| !seen.insert(*key))
-        .collect();
+    let repeated = repeated_keys(&live_keys);
     let in_applied: HashSet<&str> = applied_keys.iter().map(String::as_str).collect();
     // These are the keys that are in both lists, in the applied order.
     let mut shared = applied_keys
@@ -200,23 +217,33 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
             let key = applied_keys[applied_index].as_str();
             // If several live items have this key, the applied item replaces them instead of
             // merging. If a key is applied twice, only the first item is merged with the live one.
-            merged.push(
-                match live_items
-                    .get(key)
-                    .filter(|_| !done.contains(key) && !repeated.contains(key))
-                {
-                    Some(live) => merge(live, &applied[applied_index], ty.item()),
-                    None => applied[applied_index].clone(),
-                },
-            );
+            let may_merge = !done.contains(key) && !repeated.contains(key);
+            let applied_item = &applied[applied_index];
+            merged.push(match live_items.get(key) {
+                Some(live_item) if may_merge => merge(live_item, applied_item, ty.item()),
+                _ => applied_item.clone(),
+            });
             done.insert(key);
-            if shared.next_if_eq(&key).is_some() {
+            // A new item consumes no live item, so the live list waits at the expected one.
+            if shared.peek() == Some(&key) {
+                shared.next();
                 live_index += 1;
             }
             applied_index += 1;
         }
     }
     merged
+}
+
+fn repeated_keys(keys: &[String]) -> HashSet<&str> {
+    let (mut seen, mut repeated) = (HashSet::new(), HashSet::new());
+    for key in keys {
+        let is_new = seen.insert(key.as_str());
+        if !is_new {
+            repeated.insert(key.as_str());
+        }
+    }
+    repeated
 }
 
 /// Returns `value` without the fields in `to_remove` (upstream's `RemoveItems`), or `None` if
@@ -270,12 +297,12 @@ pub(crate) fn with_parent_fields(set: &FieldSet, ty: TypeRef<'_>) -> FieldSet {
         children: Default::default(),
     };
     for (key, inner) in &set.children {
-        let (named, child_type) = match key.strip_prefix("f:") {
+        let (is_field, child_type) = match key.strip_prefix("f:") {
             Some(name) => (is_struct_field(ty, name), ty.child_or_untyped(name)),
             None => (false, ty.item()),
         };
         let mut inner = with_parent_fields(inner, child_type);
-        inner.is_member |= named;
+        inner.is_member |= is_field;
         full.children.insert(key.clone(), inner);
     }
     full

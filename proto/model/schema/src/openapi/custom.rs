@@ -16,8 +16,13 @@ use super::definitions::{
 
 /// Returns the built-in schemas that the documents of custom resources refer to.
 pub(super) fn common_schemas(dialect: Dialect) -> &'static Map<String, Value> {
-    static BASE: [OnceLock<Map<String, Value>>; 2] = [OnceLock::new(), OnceLock::new()];
-    BASE[usize::from(dialect == Dialect::V3)].get_or_init(|| {
+    static V2: OnceLock<Map<String, Value>> = OnceLock::new();
+    static V3: OnceLock<Map<String, Value>> = OnceLock::new();
+    let cache = match dialect {
+        Dialect::V2 => &V2,
+        Dialect::V3 => &V3,
+    };
+    cache.get_or_init(|| {
         let others = [
             format!("{META}ObjectMeta"),
             definition_of("autoscaling", "v1", "Scale"),
@@ -28,7 +33,7 @@ pub(super) fn common_schemas(dialect: Dialect) -> &'static Map<String, Value> {
 
 /// The schemas of a kind and of its list, by their names.
 pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(String, Value); 2] {
-    let mut kind = kind(resource_type, dialect);
+    let mut kind = kind_schema(resource_type, dialect);
     let mut list = list(resource_type, dialect);
     kind["x-kubernetes-group-version-kind"] = json!([gvk(
         &resource_type.group,
@@ -52,7 +57,7 @@ pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(S
 }
 
 /// The schema of one object of the kind.
-fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
+fn kind_schema(resource_type: &ResourceType, dialect: Dialect) -> Value {
     let schema = resource_type
         .custom
         .as_ref()
@@ -188,9 +193,9 @@ fn simplify(schema: &mut Map<String, Value>) {
         schema.remove("properties");
     }
     schema.remove("nullable");
-    let kind = schema.get("type").and_then(Value::as_str);
-    if (kind == Some("array") && !schema.contains_key("items"))
-        || (kind == Some("object") && preserves_unknown)
+    let json_type = schema.get("type").and_then(Value::as_str);
+    if (json_type == Some("array") && !schema.contains_key("items"))
+        || (json_type == Some("object") && preserves_unknown)
     {
         schema.remove("type");
     }

@@ -86,7 +86,7 @@ impl BuiltInSchemas {
                 continue;
             };
             if seen.insert(name.clone()) {
-                references(raw, &mut wanted);
+                collect_references(raw, &mut wanted);
                 definitions.insert(name.clone(), self.definition(&name, raw, dialect));
             }
         }
@@ -196,14 +196,13 @@ fn in_dialect(property: &Value, dialect: Dialect) -> Value {
         object.remove("allOf");
         object.remove("$ref");
         match dialect {
-            Dialect::V2 => object.extend([(
-                "$ref".to_owned(),
-                dialect.reference(&target)["$ref"].clone(),
-            )]),
+            Dialect::V2 => {
+                object.insert("$ref".into(), dialect.reference(&target)["$ref"].clone());
+            }
             // Clients ignore the siblings of `$ref`, so upstream wraps it in `allOf` to keep the
             // description.
             Dialect::V3 => {
-                object.extend([("allOf".to_owned(), json!([dialect.reference(&target)]))])
+                object.insert("allOf".into(), json!([dialect.reference(&target)]));
             }
         }
     }
@@ -237,15 +236,19 @@ fn annotate(property: &mut Value, fact: &Fact) {
 }
 
 /// Collects the names of the definitions that a schema refers to.
-fn references(value: &Value, found: &mut Vec<String>) {
+fn collect_references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(object) => {
             if let Some(target) = object.get("$ref").and_then(Value::as_str) {
                 found.extend(target.rsplit('/').next().map(str::to_owned));
             }
-            object.values().for_each(|value| references(value, found));
+            object
+                .values()
+                .for_each(|value| collect_references(value, found));
         }
-        Value::Array(items) => items.iter().for_each(|value| references(value, found)),
+        Value::Array(items) => items
+            .iter()
+            .for_each(|value| collect_references(value, found)),
         _ => {}
     }
 }

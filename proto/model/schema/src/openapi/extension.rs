@@ -28,16 +28,16 @@ impl Extension {
         paths.retain(|path, _| path.starts_with(&root));
         let mut paths = Value::Object(paths);
         inline_parameters(&mut paths, &swagger);
-        let (mut wanted, mut definitions) = (Vec::new(), Map::new());
-        references(&paths, &mut wanted);
-        while let Some(reference) = wanted.pop() {
+        let (mut unresolved, mut definitions) = (Vec::new(), Map::new());
+        references(&paths, &mut unresolved);
+        while let Some(reference) = unresolved.pop() {
             let name = reference.strip_prefix("#/definitions/")?;
             // Caravel's own document already contains the common schemas, such as ObjectMeta.
             if !definitions.contains_key(name)
                 && !custom::common_schemas(Dialect::V2).contains_key(name)
             {
                 let definition = swagger["definitions"].get(name)?;
-                references(definition, &mut wanted);
+                references(definition, &mut unresolved);
                 definitions.insert(name.to_owned(), definition.clone());
             }
         }

@@ -4,6 +4,9 @@
 //! Fields are written directly from the JSON document, so no generated types are needed. The field
 //! numbers come from `google/gnostic/openapiv2/OpenAPIv2.proto`. gnostic expects extensions as YAML
 //! text. They are written as JSON, which is valid YAML.
+//!
+//! The first argument of a `Message` method is the field number, so
+//! `text(3, &operation["description"])` writes field 3.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde_json::{Map, Value};
@@ -59,15 +62,24 @@ impl Message {
     fn extensions(&mut self, field: u32, object: &Map<String, Value>) -> &mut Self {
         for (name, value) in object.iter().filter(|(name, _)| name.starts_with("x-")) {
             let mut entry = Message::default();
-            entry.bytes(1, name.as_bytes()).message(2, &any(value));
+            entry
+                .bytes(1, name.as_bytes())
+                .message(2, &encode_any(value));
             self.message(field, &entry);
         }
         self
     }
 }
 
+/// Returns a message that has only one field, whose value is `inner`.
+fn wrap(field: u32, inner: &Message) -> Message {
+    let mut outer = Message::default();
+    outer.message(field, inner);
+    outer
+}
+
 /// Encodes gnostic's `Any`, whose field 2 holds a value as YAML text.
-fn any(value: &Value) -> Message {
+fn encode_any(value: &Value) -> Message {
     let mut any = Message::default();
     any.bytes(2, value.to_string().as_bytes());
     any
@@ -80,9 +92,9 @@ pub(super) fn encode(document: &Value) -> Vec<u8> {
     info.text(1, &document["info"]["title"])
         .text(2, &document["info"]["version"]);
     let mut paths = Message::default();
-    paths.named(2, &document["paths"], path_item);
+    paths.named(2, &document["paths"], encode_path_item);
     let mut definitions = Message::default();
-    definitions.named(1, &document["definitions"], schema);
+    definitions.named(1, &document["definitions"], encode_schema);
     let mut whole = Message::default();
     whole
         .text(1, &document["swagger"])
@@ -92,7 +104,7 @@ pub(super) fn encode(document: &Value) -> Vec<u8> {
     whole.0
 }
 
-fn path_item(item: &Value) -> Message {
+fn encode_path_item(item: &Value) -> Message {
     let mut message = Message::default();
     for (field, method) in [
         (2, "get"),
@@ -102,14 +114,14 @@ fn path_item(item: &Value) -> Message {
         (8, "patch"),
     ] {
         if let Some(value) = item.get(method) {
-            message.message(field, &operation(value));
+            message.message(field, &encode_operation(value));
         }
     }
-    parameters(&mut message, 9, &item["parameters"]);
+    append_parameters(&mut message, 9, &item["parameters"]);
     message
 }
 
-fn operation(operation: &Value) -> Message {
+fn encode_operation(operation: &Value) -> Message {
     let mut message = Message::default();
     message
         .text(3, &operation["description"])
@@ -117,20 +129,9 @@ fn operation(operation: &Value) -> Message {
     message
         .texts(6, &operation["produces"])
         .texts(7, &operation["consumes"]);
-    parameters(&mut message, 8, &operation["parameters"]);
+    append_parameters(&mut message, 8, &operation["parameters"]);
     let mut responses = Message::default();
-    responses.named(1, &operation["responses"], |response| {
-        let mut fields = Message::default();
-        fields.text(1, &response["description"]);
-        if let Some(body) = response.get("schema") {
-            let mut item = Message::default();
-            item.message(1, &schema(body));
-            fields.message(2, &item);
-        }
-        let mut value = Message::default();
-        value.message(1, &fields);
-        value
-    });
+    responses.named(1, &operation["responses"], encode_response);
     message.message(9, &responses);
     if let Some(object) = operation.as_object() {
         message.extensions(13, object);
@@ -138,60 +139,91 @@ fn operation(operation: &Value) -> Message {
     message
 }
 
+/// Encodes `ResponseValue { 1: Response { 1: description, 2: SchemaItem { 1: Schema } } }`.
+fn encode_response(response: &Value) -> Message {
+    let mut message = Message::default();
+    message.text(1, &response["description"]);
+    if let Some(schema) = response.get("schema") {
+        message.message(2, &wrap(1, &encode_schema(schema)));
+    }
+    wrap(1, &message)
+}
+
 /// Appends each parameter in `list` to `field`. In gnostic's schema, a parameter is wrapped in
-/// several messages that each hold one `oneof`.
-fn parameters(message: &mut Message, field: u32, list: &Value) {
+/// several messages that each hold one `oneof`. The numbers are the fields:
+///
+/// ```text
+/// ParametersItem { 1: Parameter { 1: BodyParameter } }
+/// ParametersItem { 1: Parameter { 2: NonBodyParameter { 3: query parameter } } }
+/// ParametersItem { 1: Parameter { 2: NonBodyParameter { 4: path parameter } } }
+/// ```
+fn append_parameters(message: &mut Message, field: u32, list: &Value) {
     for parameter in list.as_array().into_iter().flatten() {
-        let mut encoded = Message::default();
-        match parameter["in"].as_str() {
-            Some("body") => {
-                let mut body = Message::default();
-                body.text(1, &parameter["description"])
-                    .text(2, &parameter["name"])
-                    .text(3, &parameter["in"]);
-                body.flag(4, &parameter["required"])
-                    .message(5, &schema(&parameter["schema"]));
-                encoded.message(1, &body);
-            }
-            place => {
-                let is_query = place == Some("query");
-                let mut fields = Message::default();
-                fields
-                    .flag(1, &parameter["required"])
-                    .text(2, &parameter["in"]);
-                fields
-                    .text(3, &parameter["description"])
-                    .text(4, &parameter["name"]);
-                fields.text(if is_query { 6 } else { 5 }, &parameter["type"]);
-                fields.flag(if is_query { 20 } else { 19 }, &parameter["uniqueItems"]);
-                let mut non_body = Message::default();
-                non_body.message(if is_query { 3 } else { 4 }, &fields);
-                encoded.message(2, &non_body);
-            }
-        }
-        let mut item = Message::default();
-        item.message(1, &encoded);
-        message.message(field, &item);
+        let encoded = match parameter["in"].as_str() {
+            Some("body") => wrap(1, &encode_body_parameter(parameter)),
+            Some("query") => wrap(2, &wrap(3, &encode_query_parameter(parameter))),
+            _ => wrap(2, &wrap(4, &encode_path_parameter(parameter))),
+        };
+        message.message(field, &wrap(1, &encoded));
     }
 }
 
-fn schema(value: &Value) -> Message {
+fn encode_body_parameter(parameter: &Value) -> Message {
+    let mut message = Message::default();
+    message
+        .text(1, &parameter["description"])
+        .text(2, &parameter["name"])
+        .text(3, &parameter["in"])
+        .flag(4, &parameter["required"])
+        .message(5, &encode_schema(&parameter["schema"]));
+    message
+}
+
+fn encode_query_parameter(parameter: &Value) -> Message {
+    let mut message = encode_common_fields(parameter);
+    message
+        .text(6, &parameter["type"])
+        .flag(20, &parameter["uniqueItems"]);
+    message
+}
+
+fn encode_path_parameter(parameter: &Value) -> Message {
+    let mut message = encode_common_fields(parameter);
+    message
+        .text(5, &parameter["type"])
+        .flag(19, &parameter["uniqueItems"]);
+    message
+}
+
+/// Encodes the fields that have the same numbers in query and path parameters.
+fn encode_common_fields(parameter: &Value) -> Message {
+    let mut message = Message::default();
+    message
+        .flag(1, &parameter["required"])
+        .text(2, &parameter["in"])
+        .text(3, &parameter["description"])
+        .text(4, &parameter["name"]);
+    message
+}
+
+fn encode_schema(value: &Value) -> Message {
     let mut message = Message::default();
     message
         .text(1, &value["$ref"])
         .text(2, &value["format"])
         .text(4, &value["description"]);
     if let Some(default) = value.get("default") {
-        message.message(5, &any(default));
+        message.message(5, &encode_any(default));
     }
     message
         .flag(16, &value["uniqueItems"])
         .texts(19, &value["required"]);
+    // gnostic wraps each of the next four keywords in a message of its own.
     if let Some(values) = value.get("additionalProperties") {
         let mut item = Message::default();
         match values {
             Value::Bool(_) => item.flag(2, values),
-            _ => item.message(1, &schema(values)),
+            _ => item.message(1, &encode_schema(values)),
         };
         message.message(21, &item);
     }
@@ -201,13 +233,11 @@ fn schema(value: &Value) -> Message {
         message.message(22, &kind);
     }
     if let Some(items) = value.get("items") {
-        let mut item = Message::default();
-        item.message(1, &schema(items));
-        message.message(23, &item);
+        message.message(23, &wrap(1, &encode_schema(items)));
     }
     if value.get("properties").is_some() {
         let mut properties = Message::default();
-        properties.named(1, &value["properties"], schema);
+        properties.named(1, &value["properties"], encode_schema);
         message.message(25, &properties);
     }
     if let Some(object) = value.as_object() {

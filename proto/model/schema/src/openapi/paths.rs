@@ -3,6 +3,16 @@
 //! Clients use only a small part of the paths. kubectl finds a kind by an operation's
 //! `x-kubernetes-group-version-kind`, and checks whether PATCH supports `fieldValidation`, `dryRun`
 //! and strategic merge. Upstream: `apiserver/pkg/endpoints/installer.go`.
+//!
+//! `paths` calls `add_resource` for each resource. For Deployments, that adds these paths below
+//! `/apis/apps/v1`. The functions on the right build their operations with `Target::operation`.
+//!
+//! ```text
+//! /deployments                                       list_operation
+//! /namespaces/{namespace}/deployments                collection_operations
+//! /namespaces/{namespace}/deployments/{name}         object_operations
+//! /namespaces/{namespace}/deployments/{name}/status  subresource
+//! ```
 
 use caravel_api::kinds::{ResourceType, Subresource};
 use serde_json::{Map, Value, json};
@@ -106,6 +116,12 @@ const DELETE_PARAMETERS: &[(&str, &str, &str)] = &[
         "Whether and how garbage collection will be performed.",
     ),
 ];
+/// Each path parameter is a name and a description.
+const NAMESPACE_PARAMETER: (&str, &str) = (
+    "namespace",
+    "object name and auth scope, such as for teams and projects",
+);
+const NAME_PARAMETER: (&str, &str) = ("name", "name of the object");
 /// The patch types of built-in kinds. Strategic merge must be last, because custom resources get
 /// all but the last.
 const PATCH_TYPES: &[&str] = &[
@@ -173,8 +189,8 @@ fn add_resource(
     } else {
         format!("{root}/{}", resource_type.plural)
     };
-    // An operation ID consists of the verb, the group version (`name.0`), the scope and the kind
-    // (`name.1`), as in `listAppsV1NamespacedDeployment`.
+    // An operation ID consists of the verb, the group version, the scope and the kind, as in
+    // `listAppsV1NamespacedDeployment`.
     let name = operation_name(resource_type);
     let scope = if resource_type.is_namespaced() {
         "Namespaced"
@@ -182,38 +198,39 @@ fn add_resource(
         ""
     };
     if resource_type.has_verb("list") && resource_type.is_namespaced() {
-        let id = format!("list{}{}ForAllNamespaces", name.0, name.1);
+        let id = format!("list{}{}ForAllNamespaces", name.group_version, name.kind);
         let operation = list_operation(resource_type, &target, &id);
         paths.insert(
             format!("{root}/{}", resource_type.plural),
-            item(json!({"get": operation}), false, false),
+            path_item(json!({"get": operation}), &[]),
         );
     }
+    let (collection_parameters, object_parameters): (&[_], &[_]) = if resource_type.is_namespaced()
+    {
+        (
+            &[NAMESPACE_PARAMETER],
+            &[NAMESPACE_PARAMETER, NAME_PARAMETER],
+        )
+    } else {
+        (&[], &[NAME_PARAMETER])
+    };
     let on_collection = collection_operations(resource_type, &target, &name, scope);
     paths.insert(
         collection.clone(),
-        item(
-            Value::Object(on_collection),
-            resource_type.is_namespaced(),
-            false,
-        ),
+        path_item(Value::Object(on_collection), collection_parameters),
     );
     let on_object = object_operations(resource_type.verbs, &target, &name, scope, "");
     if !on_object.is_empty() {
         paths.insert(
             format!("{collection}/{{name}}"),
-            item(
-                Value::Object(on_object),
-                resource_type.is_namespaced(),
-                true,
-            ),
+            path_item(Value::Object(on_object), object_parameters),
         );
     }
     for sub in resource_type.subresources {
         let operations = subresource(resource_type, sub, &name, scope, has_schema);
         paths.insert(
             format!("{collection}/{{name}}/{}", sub.name),
-            item(operations, resource_type.is_namespaced(), true),
+            path_item(operations, object_parameters),
         );
     }
 }
@@ -229,16 +246,16 @@ fn list_operation(resource_type: &ResourceType, target: &Target<'_>, id: &str) -
 fn collection_operations(
     resource_type: &ResourceType,
     target: &Target<'_>,
-    name: &(String, String),
+    name: &OperationName,
     scope: &str,
 ) -> Map<String, Value> {
     let mut on_collection = Map::new();
     if resource_type.has_verb("list") {
-        let id = format!("list{}{scope}{}", name.0, name.1);
+        let id = format!("list{}{scope}{}", name.group_version, name.kind);
         on_collection.insert("get".into(), list_operation(resource_type, target, &id));
     }
     if resource_type.has_verb("create") {
-        let id = format!("create{}{scope}{}", name.0, name.1);
+        let id = format!("create{}{scope}{}", name.group_version, name.kind);
         on_collection.insert(
             "post".into(),
             target.operation(
@@ -251,7 +268,7 @@ fn collection_operations(
         );
     }
     if resource_type.has_verb("deletecollection") {
-        let id = format!("delete{}Collection{scope}{}", name.0, name.1);
+        let id = format!("delete{}Collection{scope}{}", name.group_version, name.kind);
         let returning_status = Target {
             definition: format!("{META}Status"),
             ..target.clone()
@@ -274,7 +291,7 @@ fn collection_operations(
 fn subresource(
     resource_type: &ResourceType,
     sub: &Subresource,
-    name: &(String, String),
+    name: &OperationName,
     scope: &str,
     has_schema: &dyn Fn(&str) -> bool,
 ) -> Value {
@@ -294,7 +311,7 @@ fn subresource(
     let suffix = capitalize(sub.name);
     let mut operations = object_operations(sub.verbs, &target, name, scope, &suffix);
     if sub.verbs.contains(&"create") {
-        let id = format!("create{}{scope}{}{suffix}", name.0, name.1);
+        let id = format!("create{}{scope}{}{suffix}", name.group_version, name.kind);
         operations.insert(
             "post".into(),
             target.operation(
@@ -312,11 +329,11 @@ fn subresource(
 fn object_operations(
     verbs: &[&str],
     target: &Target<'_>,
-    name: &(String, String),
+    name: &OperationName,
     scope: &str,
     suffix: &str,
 ) -> Map<String, Value> {
-    let id = |verb: &str| format!("{verb}{}{scope}{}{suffix}", name.0, name.1);
+    let id = |verb: &str| format!("{verb}{}{scope}{}{suffix}", name.group_version, name.kind);
     let mut operations = Map::new();
     if verbs.contains(&"get") {
         operations.insert(
@@ -370,8 +387,11 @@ fn object_operations(
 }
 
 fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
-    let count = PATCH_TYPES.len() - usize::from(resource_type.custom.is_some());
-    &PATCH_TYPES[..count]
+    if resource_type.custom.is_some() {
+        &PATCH_TYPES[..PATCH_TYPES.len() - 1]
+    } else {
+        PATCH_TYPES
+    }
 }
 
 /// The kind that an operation acts on.
@@ -464,41 +484,38 @@ fn query_parameter(name: &str, kind: &str, text: &str) -> Value {
     json!({"name": name, "in": "query", "description": text, "schema": {"type": kind, "uniqueItems": true}})
 }
 
-/// Builds a path item from its operations. The flags say whether the path has the parameters
-/// `{namespace}` and `{name}`.
-fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
+/// Builds an OpenAPI path item from its operations and the parameters in its path.
+fn path_item(mut operations: Value, path_parameters: &[(&str, &str)]) -> Value {
     let path = |name: &str, text: &str| json!({"name": name, "in": "path", "required": true, "description": text, "schema": {"type": "string", "uniqueItems": true}});
     let mut parameters = vec![query_parameter(
         "pretty",
         "string",
         "If 'true', then the output is pretty printed.",
     )];
-    if namespaced {
-        parameters.push(path(
-            "namespace",
-            "object name and auth scope, such as for teams and projects",
-        ));
-    }
-    if named {
-        parameters.push(path("name", "name of the object"));
+    for &(name, text) in path_parameters {
+        parameters.push(path(name, text));
     }
     operations["parameters"] = Value::Array(parameters);
     operations
 }
 
-/// Returns the parts of an operation ID before and after the scope, such as (`AppsV1`,
-/// `Deployment`).
-fn operation_name(resource_type: &ResourceType) -> (String, String) {
+/// The parts of an operation ID before and after the scope, such as `AppsV1` and `Deployment`.
+struct OperationName {
+    group_version: String,
+    kind: String,
+}
+
+fn operation_name(resource_type: &ResourceType) -> OperationName {
     let group = if resource_type.group.is_empty() {
         "core"
     } else {
         resource_type.group.trim_end_matches(".k8s.io")
     };
     let group: String = group.split('.').map(capitalize).collect();
-    (
-        format!("{group}{}", capitalize(&resource_type.version)),
-        resource_type.kind.to_string(),
-    )
+    OperationName {
+        group_version: format!("{group}{}", capitalize(&resource_type.version)),
+        kind: resource_type.kind.to_string(),
+    }
 }
 
 fn capitalize(word: &str) -> String {

@@ -129,9 +129,9 @@ fn every_reference_resolves() {
         let document = v3(path);
         check(&document, &document);
     }
-    // `false` selects JSON instead of protobuf.
+    let as_protobuf = false;
     let v2: Value =
-        serde_json::from_slice(&v2_document(&Catalog::built_in(), Vec::new(), false).body())
+        serde_json::from_slice(&v2_document(&Catalog::built_in(), Vec::new(), as_protobuf).body())
             .unwrap();
     check(&v2, &v2);
     assert!(
@@ -143,7 +143,8 @@ fn every_reference_resolves() {
 
 #[test]
 fn the_protobuf_document_starts_with_the_swagger_version() {
-    let body = v2_document(&Catalog::built_in(), Vec::new(), true).body();
+    let as_protobuf = true;
+    let body = v2_document(&Catalog::built_in(), Vec::new(), as_protobuf).body();
     // These bytes are field 1 (`swagger`) with the value "2.0", and the tag of field 2 (`info`).
     assert_eq!(&body[..6], b"\x0a\x032.0\x12");
 }

@@ -29,6 +29,9 @@ const MAX_DEPTH: usize = 127;
 const MAX_DEPTH_MEASUREMENTS: usize = 64;
 
 /// Applies a JSON patch to a copy of `original`. It fails as a whole if any operation fails.
+///
+/// For each operation, the loop first checks the limits on copied bytes and shifted items. It then
+/// calls [`perform`], and finally checks the depth of the result.
 pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     let operations = lenient::decode(patch)
         .map_err(|error| PatchError::Malformed(format!("error decoding patch: {error}")))?;
@@ -46,7 +49,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     // This is an upper bound of the depth. The true depth is measured only when the bound exceeds
     // the limit.
     let mut depth_bound = depth(&patched);
-    let mut measured = 0;
+    let mut depth_measurements = 0;
     for operation in operations {
         // Kubernetes accepts some deviations from RFC 6902. They are converted to standard
         // operations, or skipped if they have no effect.
@@ -54,6 +57,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
             continue;
         };
         if let PatchOperation::Copy(copy) = operation {
+            // Copies have two limits: the budget, which depends on the input, and a fixed one.
             let size = patched.pointer(copy.from.as_str()).map_or(0, weight);
             copied += size;
             if !budget.spend(size) {
@@ -77,9 +81,9 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
         depth_bound = depth_bound.max(depth_bound_after(operation, depth_bound));
         if depth_bound > MAX_DEPTH {
             depth_bound = depth(&patched);
-            measured += 1;
+            depth_measurements += 1;
         }
-        if depth_bound > MAX_DEPTH || measured > MAX_DEPTH_MEASUREMENTS {
+        if depth_bound > MAX_DEPTH || depth_measurements > MAX_DEPTH_MEASUREMENTS {
             return Err(PatchError::DoesNotFit(format!(
                 "the patched object is nested deeper than {MAX_DEPTH} levels"
             )));
@@ -120,6 +124,9 @@ fn shifts(document: &Value, operation: &PatchOperation) -> usize {
 
 /// An upper bound of the depth at the operation's target once it has been applied. `before` is the
 /// document's depth before the operation.
+///
+/// A moved or copied value is not measured. In a document of depth 5, the value at `/a` has a depth
+/// of at most 4. Moving it to `/b/c` therefore gives a depth of at most 2 + 4.
 fn depth_bound_after(operation: &PatchOperation, before: usize) -> usize {
     let levels = |path: &str| path.matches('/').count();
     match operation {

@@ -28,7 +28,11 @@ pub(super) fn positions_by_key(list: &[Value], key: &str) -> Positions {
 /// positions in the original list.
 ///
 /// The items that are in `order` are sorted by it. Each remaining item is placed ahead of the first
-/// of those items that it preceded in the original list, or else at the end.
+/// of those items that it preceded in the original list, or else at the end:
+///
+/// ```text
+/// original list: a x b y    order of the patch: b a    result: x b a y
+/// ```
 pub(super) fn sort_merged_list(
     merged: Vec<Value>,
     order: &Positions,
@@ -48,8 +52,9 @@ pub(super) fn sort_merged_list(
     others.sort_by_key(|(old_position, _)| old_position.unwrap_or(usize::MAX));
     let mut others = others.into_iter().peekable();
     for (_, old_position, item) in ordered {
+        // A new item has no old position. `None` sorts first, so no other item goes ahead of it.
         while let Some((_, other)) =
-            others.next_if(|(other, _)| other.is_some() && *other < old_position)
+            others.next_if(|(position, _)| position.is_some() && *position < old_position)
         {
             result.push(other);
         }

@@ -2,6 +2,9 @@
 //! have the directives `$patch`, `$retainKeys`, `$setElementOrder/<list>` and
 //! `$deleteFromPrimitiveList/<list>`.
 //!
+//! `merge_map` merges an object, and `merge_list` merges a list. They call each other for nested
+//! values. A part of the patch that has nothing to merge with is copied by `strip_directives`.
+//!
 //! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`
 //! (`StrategicMergeMapPatchUsingLookupPatchMeta`).
 
@@ -18,6 +21,8 @@ const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const ORDER: &str = "$setElementOrder/";
 const DELETE: &str = "$deleteFromPrimitiveList/";
+/// The merge key of a list of primitives, in which each item is its own identity.
+const NO_MERGE_KEY: &str = "";
 
 type Object = Map<String, Value>;
 
@@ -47,6 +52,12 @@ pub fn apply_owned(original: Value, patch: Value, ty: TypeRef<'_>) -> Result<Val
     }
 }
 
+/// Merges one object, in four steps. Each step takes the keys that it handles out of `patch`.
+///
+/// 1. `$patch` may replace or empty the whole object.
+/// 2. [`retain_keys`] applies `$retainKeys`.
+/// 3. [`order_lists`] merges the lists that have a `$setElementOrder`.
+/// 4. The remaining members are merged one by one.
 fn merge_map(
     mut original: Object,
     mut patch: Object,
@@ -91,6 +102,7 @@ fn merge_map(
             {
                 Value::Array(merge_list(old, new, field, list_item(ty, &key), budget)?)
             }
+            // Anything else replaces the old value, including a list without the strategy `merge`.
             (_, new) => strip_directives(new),
         };
         original.insert(key, merged);
@@ -123,11 +135,11 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
     };
     let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
     let is_retained = |key: &String| keys.contains(key.as_str()) || key.starts_with('$');
-    if !patch
+    let sets_only_retained_keys = patch
         .iter()
         .filter(|(_, value)| !value.is_null())
-        .all(|(key, _)| is_retained(key))
-    {
+        .all(|(key, _)| is_retained(key));
+    if !sets_only_retained_keys {
         return Err(PatchError::Malformed(
             "invalid patch format of retainKeys".into(),
         ));
@@ -136,7 +148,15 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
     Ok(())
 }
 
-/// Merges and orders the lists that have a `$setElementOrder` directive.
+/// Merges and orders the lists that have a `$setElementOrder` directive. Up to three keys of the
+/// patch concern such a list, and they are applied in this order:
+///
+/// ```text
+/// the original's finalizers                         a b c
+/// "finalizers": ["d"]                               d is added
+/// "$deleteFromPrimitiveList/finalizers": ["b"]      b is removed
+/// "$setElementOrder/finalizers": ["c", "a", "d"]    c a d
+/// ```
 fn order_lists(
     original: &mut Object,
     patch: &mut Object,
@@ -155,7 +175,7 @@ fn order_lists(
         };
         let name = &directive[ORDER.len()..];
         let field = ty.field(name);
-        let key = field.map_or("", |field| &field.merge_key);
+        let merge_key = field.map_or(NO_MERGE_KEY, |field| &field.merge_key);
         let before = match original.get_mut(name) {
             Some(Value::Array(list)) => {
                 charge(budget, list)?;
@@ -164,14 +184,14 @@ fn order_lists(
             _ => None,
         };
         let deletions = patch.remove(&format!("{DELETE}{name}"));
-        let old_positions = positions_by_key(before.as_deref().unwrap_or_default(), key);
+        let old_positions = positions_by_key(before.as_deref().unwrap_or_default(), merge_key);
         let merged = match (before, patch.remove(name)) {
             (Some(old), Some(Value::Array(new))) => {
-                check_order(&new, &order, key, name)?;
+                check_order(&new, &order, merge_key, name)?;
                 merge_list(old, new, field, list_item(ty, name), budget)?
             }
             (None, Some(Value::Array(new))) => {
-                check_order(&new, &order, key, name)?;
+                check_order(&new, &order, merge_key, name)?;
                 strip_list(new)
             }
             (_, Some(Value::Null)) => {
@@ -179,6 +199,7 @@ fn order_lists(
                 continue;
             }
             (_, Some(_)) => return Err(bad_list(name)),
+            // The patch has no items for this list, so the old ones are only filtered and sorted.
             (Some(old), None) => old,
             (None, None) => continue,
         };
@@ -195,9 +216,9 @@ fn order_lists(
             name.to_owned(),
             Value::Array(sort_merged_list(
                 merged,
-                &positions_by_key(&order, key),
+                &positions_by_key(&order, merge_key),
                 &old_positions,
-                key,
+                merge_key,
             )),
         );
     }
@@ -205,11 +226,16 @@ fn order_lists(
 }
 
 /// Checks that the patch's items appear in the same order as in its `$setElementOrder` list.
-fn check_order(patch: &[Value], order: &[Value], key: &str, name: &str) -> Result<(), PatchError> {
+fn check_order(
+    patch: &[Value],
+    order: &[Value],
+    merge_key: &str,
+    name: &str,
+) -> Result<(), PatchError> {
     let mut rest = order.iter();
     for item in patch.iter().filter(|item| item.get(PATCH).is_none()) {
-        let wanted = identity(item, key);
-        if !rest.any(|next| wanted.is_some() && identity(next, key) == wanted) {
+        let wanted = identity(item, merge_key);
+        if !rest.any(|next| wanted.is_some() && identity(next, merge_key) == wanted) {
             return Err(PatchError::Malformed(format!(
                 "The order in patch list:\n{}\n doesn't match {ORDER}{name} list:\n{}\n",
                 Value::from(patch),
@@ -220,89 +246,114 @@ fn check_order(patch: &[Value], order: &[Value], key: &str, name: &str) -> Resul
     Ok(())
 }
 
+/// Merges two lists whose items have the type `item_type`. `field` is the list's field in the
+/// schema, which names the merge key.
 fn merge_list(
     original: Vec<Value>,
     patch: Vec<Value>,
     field: Option<&Field>,
-    item: TypeRef<'_>,
+    item_type: TypeRef<'_>,
     budget: &mut Budget,
 ) -> Result<Vec<Value>, PatchError> {
-    let key = field.map_or("", |field| &*field.merge_key);
+    let merge_key = field.map_or(NO_MERGE_KEY, |field| &*field.merge_key);
     if original.is_empty() && patch.is_empty() {
         return Ok(original);
     }
     charge(budget, &original)?;
-    // Lists of primitives are merged as sets, and have no merge key.
-    if !original.iter().chain(&patch).any(Value::is_object) {
-        let mut seen = HashSet::new();
-        let distinct = original
-            .iter()
-            .chain(&patch)
-            .filter(|value| seen.insert(*value));
-        let merged = distinct.cloned().collect();
-        return Ok(sort_merged_list(
-            merged,
-            &positions_by_key(&patch, ""),
-            &positions_by_key(&original, ""),
-            "",
-        ));
+    let has_objects = original.iter().chain(&patch).any(Value::is_object);
+    if !has_objects {
+        return Ok(merge_primitives(&original, &patch));
     }
-    if key.is_empty() {
+    if merge_key.is_empty() {
         let name = field.map_or("", |field| &*field.name);
         return Err(PatchError::Malformed(format!(
             "cannot merge lists without merge key for {name}"
         )));
     }
-    let mut deleted = HashSet::new();
-    let mut plain_patch = Vec::new();
-    let mut replace = false;
-    for value in patch {
-        match value.get(PATCH).map(|directive| {
-            (
-                directive.clone(),
-                directive.as_str().unwrap_or("").to_owned(),
-            )
-        }) {
-            None => plain_patch.push(value),
-            Some((_, directive)) if directive == "replace" => {
-                replace = true;
-                // Upstream expects an element with only the directive. If the element has other
-                // members too, they are kept as an item.
-                let mut value = value;
-                if let Some(object) = value.as_object_mut() {
-                    object.remove(PATCH);
-                    if !object.is_empty() {
-                        plain_patch.push(value);
-                    }
-                }
-            }
-            Some((_, directive)) if directive == "delete" => {
-                let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
-                deleted.insert(name.clone());
-            }
-            Some((_, directive)) if directive == "merge" => plain_patch.push(value),
-            Some((directive, _)) => return Err(bad_directive(&directive, &value)),
-        }
+    let list_patch = ListPatch::parse(patch, merge_key)?;
+    if list_patch.replaces_list {
+        return Ok(strip_list(list_patch.items));
     }
-    if replace {
-        return Ok(strip_list(plain_patch));
-    }
-    let old_positions = positions_by_key(&original, key);
-    let order = positions_by_key(&plain_patch, key);
+    // Delete items, merge or append the others, and sort the result.
+    let old_positions = positions_by_key(&original, merge_key);
+    let order = positions_by_key(&list_patch.items, merge_key);
     let mut merged = original;
-    merged.retain(|old| old.get(key).is_none_or(|name| !deleted.contains(name)));
-    let mut merged_positions = positions_by_key(&merged, key);
-    for value in plain_patch {
-        let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
-        let at = *merged_positions.entry(name.clone()).or_insert(merged.len());
+    merged.retain(|old| {
+        old.get(merge_key)
+            .is_none_or(|id| !list_patch.deleted.contains(id))
+    });
+    let mut merged_positions = positions_by_key(&merged, merge_key);
+    for value in list_patch.items {
+        let id = value
+            .get(merge_key)
+            .ok_or_else(|| no_merge_key(&value, merge_key))?;
+        // A new item gets the position past the end, so the second arm appends it.
+        let at = *merged_positions.entry(id.clone()).or_insert(merged.len());
         match (merged.get_mut(at), value) {
             (Some(Value::Object(old)), Value::Object(new)) => {
-                *old = merge_map(std::mem::take(old), new, item, budget)?;
+                *old = merge_map(std::mem::take(old), new, item_type, budget)?;
             }
             (_, value) => merged.push(strip_directives(value)),
         }
     }
-    Ok(sort_merged_list(merged, &order, &old_positions, key))
+    Ok(sort_merged_list(merged, &order, &old_positions, merge_key))
+}
+
+/// Merges two lists of primitives as sets.
+fn merge_primitives(original: &[Value], patch: &[Value]) -> Vec<Value> {
+    let mut seen = HashSet::new();
+    let distinct = original
+        .iter()
+        .chain(patch)
+        .filter(|value| seen.insert(*value));
+    let merged = distinct.cloned().collect();
+    let order = positions_by_key(patch, NO_MERGE_KEY);
+    let old_positions = positions_by_key(original, NO_MERGE_KEY);
+    sort_merged_list(merged, &order, &old_positions, NO_MERGE_KEY)
+}
+
+/// The patch of a list of objects, split by the items' `$patch` directives.
+#[derive(Default)]
+struct ListPatch {
+    /// The items to merge or append.
+    items: Vec<Value>,
+    /// The values of the merge key of the items to delete.
+    deleted: HashSet<Value>,
+    replaces_list: bool,
+}
+
+impl ListPatch {
+    fn parse(patch: Vec<Value>, merge_key: &str) -> Result<Self, PatchError> {
+        let mut parsed = Self::default();
+        for mut value in patch {
+            let Some(directive) = value.get(PATCH).cloned() else {
+                parsed.items.push(value);
+                continue;
+            };
+            match directive.as_str() {
+                Some("replace") => {
+                    parsed.replaces_list = true;
+                    // Upstream expects an element with only the directive. If the element has other
+                    // members too, they are kept as an item.
+                    if let Some(object) = value.as_object_mut() {
+                        object.remove(PATCH);
+                        if !object.is_empty() {
+                            parsed.items.push(value);
+                        }
+                    }
+                }
+                Some("delete") => {
+                    let id = value
+                        .get(merge_key)
+                        .ok_or_else(|| no_merge_key(&value, merge_key))?;
+                    parsed.deleted.insert(id.clone());
+                }
+                Some("merge") => parsed.items.push(value),
+                _ => return Err(bad_directive(&directive, &value)),
+            }
+        }
+        Ok(parsed)
+    }
 }
 
 /// Removes directives and null members from a patch's value, so that it can be put into the object.

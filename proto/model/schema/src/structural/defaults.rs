@@ -94,6 +94,7 @@ impl Structural {
             && !self.nullable
             && let Some(default) = &self.default
         {
+            // A member's name is already in the object, so only the default adds bytes.
             *value = copy("", default, remaining_bytes)?;
         }
         Ok(())

@@ -58,6 +58,7 @@ fn steps(path: &str, brackets: bool) -> Result<Vec<String>, String> {
             names.push(inner[..end].to_owned());
             rest = &inner[end..];
         } else {
+            // Quote the text up to the next delimiter, or the delimiter itself if it comes first.
             let end = rest
                 .find(['.', '[', ']'])
                 .map_or(rest.len(), |end| end.max(1));

@@ -6,7 +6,11 @@
 //! can be identified.
 //!
 //! A [`Structural`] is one node of a CRD's schema. Its `limits` hold the validation keywords, such
-//! as `maxLength`, `enum` and `anyOf`.
+//! as `maxLength`, `enum` and `anyOf`. `judge` is the entry point, and the recursion is:
+//!
+//! 1. `ratchet` calls `validate_node`, and drops the errors of an unchanged value.
+//! 2. `validate_node` checks the type, the `alternatives`, and the keywords for the value's type.
+//! 3. `check_items` and `check_members` call `ratchet` for each child of a list or an object.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/validate` and
 //! `apiextensions-apiserver/pkg/apiserver/validation`.
@@ -116,6 +120,8 @@ impl Structural {
         outcome
     }
 
+    /// Runs all checks of one node. The increments of `match_count` only copy go-openapi's score,
+    /// and never decide whether a value is valid.
     fn validate_node(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
         let mut outcome = Outcome::default();
         if value.is_null() {
@@ -228,14 +234,10 @@ impl Structural {
             .iter()
             .any(|allowed| same(allowed, value))
         {
-            let values = limits.enum_values.iter().map(plain_text);
-            let shown = limits.enum_values.iter().map(plain_text);
-            let message = format!("should be one of [{}]", shown.collect::<Vec<_>>().join(" "));
-            outcome.add(fault(
-                at,
-                message,
-                ViolationKind::Enum(value.clone(), values.collect()),
-            ));
+            let values: Vec<String> = limits.enum_values.iter().map(plain_text).collect();
+            let message = format!("should be one of [{}]", values.join(" "));
+            let violation = ViolationKind::Enum(value.clone(), values);
+            outcome.add(fault(at, message, violation));
         }
     }
 
@@ -263,7 +265,7 @@ impl Structural {
         let actual = number.as_f64().unwrap_or_default();
         let other = || ViolationKind::Other(value.clone());
         if let Some(factor) = limits.multiple_of {
-            let multiple = if factor < 1.0 {
+            let quotient = if factor < 1.0 {
                 1.0 / factor * actual
             } else {
                 actual / factor
@@ -279,13 +281,13 @@ impl Structural {
                     name: Some(at.name()),
                     violation: ViolationKind::Other(factor.into()),
                 });
-            } else if !is_whole(multiple) {
+            } else if !is_whole(quotient) {
                 let message = format!("should be a multiple of {}", go_format(factor));
                 outcome.add(fault(at, message, other()));
             }
         }
         // Upstream truncates the bound when the value is an integer.
-        let bound = |bound: f64| {
+        let truncated = |bound: f64| {
             if number.is_i64() {
                 bound.trunc()
             } else {
@@ -301,30 +303,24 @@ impl Structural {
         };
         let too_little =
             |least: &f64| actual < *least || (limits.exclusive_minimum && actual == *least);
-        if let Some(least) = limits.minimum.map(bound).filter(too_little) {
+        if let Some(least) = limits.minimum.map(truncated).filter(too_little) {
             let relation = if limits.exclusive_minimum {
                 "greater than"
             } else {
                 "greater than or equal to"
             };
-            outcome.add(fault(
-                at,
-                format!("should be {relation} {}", shown(least)),
-                other(),
-            ));
+            let message = format!("should be {relation} {}", shown(least));
+            outcome.add(fault(at, message, other()));
         }
         let too_much = |most: &f64| actual > *most || (limits.exclusive_maximum && actual == *most);
-        if let Some(most) = limits.maximum.map(bound).filter(too_much) {
+        if let Some(most) = limits.maximum.map(truncated).filter(too_much) {
             let relation = if limits.exclusive_maximum {
                 "less than"
             } else {
                 "less than or equal to"
             };
-            outcome.add(fault(
-                at,
-                format!("should be {relation} {}", shown(most)),
-                other(),
-            ));
+            let message = format!("should be {relation} {}", shown(most));
+            outcome.add(fault(at, message, other()));
         }
     }
 
@@ -341,15 +337,9 @@ impl Structural {
             let old_items = OldItems::new(&self.list, old);
             for (index, item) in items.iter().enumerate() {
                 let at = Location::Item(at, index);
-                outcome.merge(
-                    schema.ratchet(
-                        item,
-                        old_items
-                            .index(item)
-                            .and_then(|old_index| old?.get(old_index)),
-                        &at,
-                    ),
-                );
+                let old_index = old_items.index(item);
+                let old_item = old_index.and_then(|old_index| old?.get(old_index));
+                outcome.merge(schema.ratchet(item, old_item, &at));
             }
         }
         let Some(limits) = self.limits.as_deref() else {
@@ -397,11 +387,11 @@ impl Structural {
                 ViolationKind::TooMany(members.len(), most),
             ));
         }
-        let root = matches!(at, Location::Root);
+        let is_root = matches!(at, Location::Root);
         let old_member = |key: &str| {
             // The root's `apiVersion` and `kind` are never ratcheted.
-            let is_type_meta = root && matches!(key, "apiVersion" | "kind");
-            old.filter(|_| !is_type_meta)?.get(key)
+            let is_type_meta = is_root && matches!(key, "apiVersion" | "kind");
+            if is_type_meta { None } else { old?.get(key) }
         };
         for (key, value) in members {
             if let Some(property) = self.properties.get(key.as_str()) {
@@ -437,27 +427,28 @@ impl Structural {
 
     /// Checks `anyOf`, `oneOf`, `allOf` and `not`.
     fn alternatives(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
-        let mut all = Outcome::default();
+        let mut total = Outcome::default();
         let Some(limits) = self.limits.as_deref() else {
-            all.match_count += 1;
-            return all;
+            total.match_count += 1;
+            return total;
         };
-        let judge = |schema: &Structural| schema.validate_node(value, old, at);
+        let validate = |schema: &Structural| schema.validate_node(value, old, at);
         let root_fault = |message: String| Fault {
             message,
             name: None,
             violation: ViolationKind::Other(Value::from("")),
         };
         if !limits.any_of.is_empty() {
-            let (valid, best) = best_alternative(limits.any_of.iter().map(judge), true);
+            let (valid, best) =
+                best_alternative(limits.any_of.iter().map(validate), Stop::AtFirstValid);
             if valid == 0 {
                 let message = format!("{:?} must validate at least one schema (anyOf)", at.name());
-                all.add(root_fault(message));
+                total.add(root_fault(message));
             }
-            all.merge(best);
+            total.merge(best);
         }
         if !limits.one_of.is_empty() {
-            let (valid, best) = best_alternative(limits.one_of.iter().map(judge), false);
+            let (valid, best) = best_alternative(limits.one_of.iter().map(validate), Stop::Never);
             if valid != 1 {
                 let found = if valid == 0 {
                     "Found none valid".to_owned()
@@ -468,18 +459,19 @@ impl Structural {
                     "{:?} must validate one and only one schema (oneOf). {found}",
                     at.name()
                 );
-                all.add(root_fault(message));
+                total.add(root_fault(message));
             }
+            // If several alternatives are valid, none of them is the best match.
             if valid <= 1 {
-                all.merge(best);
+                total.merge(best);
             }
         }
         if !limits.all_of.is_empty() {
             let mut valid = 0;
             for schema in &limits.all_of {
-                let outcome = judge(schema);
+                let outcome = validate(schema);
                 valid += usize::from(outcome.is_valid());
-                all.merge(outcome);
+                total.merge(outcome);
             }
             if valid != limits.all_of.len() {
                 let none = if valid == 0 { ". None validated" } else { "" };
@@ -487,30 +479,39 @@ impl Structural {
                     "{:?} must validate all the schemas (allOf){none}",
                     at.name()
                 );
-                all.add(root_fault(message));
+                total.add(root_fault(message));
             }
         }
-        if limits.not.as_ref().is_some_and(|not| judge(not).is_valid()) {
+        if limits
+            .not
+            .as_ref()
+            .is_some_and(|not| validate(not).is_valid())
+        {
             let message = format!("{:?} must not validate the schema (not)", at.name());
-            all.add(root_fault(message));
+            total.add(root_fault(message));
         }
-        all.match_count += 1;
-        all
+        total.match_count += 1;
+        total
     }
 }
 
+#[derive(PartialEq)]
+enum Stop {
+    AtFirstValid,
+    Never,
+}
+
 /// Returns the number of valid alternatives, and the first valid outcome, or else the invalid one
-/// with the highest score. With `one_is_enough`, it stops at the first valid alternative.
-fn best_alternative(
-    outcomes: impl Iterator<Item = Outcome>,
-    one_is_enough: bool,
-) -> (usize, Outcome) {
-    let (mut valid, mut success, mut failure) = (0, None::<Outcome>, None::<Outcome>);
+/// with the highest score.
+fn best_alternative(outcomes: impl Iterator<Item = Outcome>, stop: Stop) -> (usize, Outcome) {
+    let mut valid = 0;
+    let mut success = None::<Outcome>;
+    let mut failure = None::<Outcome>;
     for outcome in outcomes {
         if outcome.is_valid() {
             valid += 1;
             success.get_or_insert(outcome);
-            if one_is_enough {
+            if stop == Stop::AtFirstValid {
                 break;
             }
         } else if failure
@@ -524,13 +525,13 @@ fn best_alternative(
 }
 
 fn check_string(limits: &Limits, text: &str, at: &Location<'_>, outcome: &mut Outcome) {
-    let length = length(text.chars().count());
+    let size = length(text.chars().count());
     let other = || ViolationKind::Other(text.into());
     // Upstream reports only the first of these errors.
-    if let Some(most) = limits.max_length.filter(|most| length > *most) {
+    if let Some(most) = limits.max_length.filter(|most| size > *most) {
         let message = format!("should be at most {most} chars long");
         outcome.add(fault(at, message, ViolationKind::TooLong(most)));
-    } else if let Some(least) = limits.min_length.filter(|least| length < *least) {
+    } else if let Some(least) = limits.min_length.filter(|least| size < *least) {
         let message = format!("should be at least {least} chars long");
         outcome.add(fault(at, message, other()));
     } else if let Some(pattern) = limits

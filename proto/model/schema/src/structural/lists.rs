@@ -35,43 +35,46 @@ impl Structural {
                 }
             }
             Value::Array(items) => {
-                match &self.list {
-                    List::Atomic => {}
-                    List::Set => report_repeats(items.iter().map(Value::clone), path, errors),
-                    List::Map(keys) => {
-                        let wrong = items
-                            .iter()
-                            .position(|item| !item.is_object() && !item.is_null());
-                        if let Some(at) = wrong {
-                            errors.push(FieldError::invalid(
-                                &path.index(at),
-                                items[at].clone(),
-                                "must be an object for an array of list-type map",
-                            ));
-                        } else {
-                            report_repeats(
-                                items.iter().map(|item| identity(item, keys)),
-                                path,
-                                errors,
-                            );
-                        }
-                    }
-                }
-                if let Some(child_schema) = &self.items {
-                    for (at, item) in items.iter().enumerate() {
-                        if item.is_object() || item.is_array() {
-                            child_schema.find_duplicates(item, &path.index(at), errors);
-                        }
+                self.find_repeated_items(items, path, errors);
+                let Some(item_schema) = &self.items else {
+                    return;
+                };
+                for (index, item) in items.iter().enumerate() {
+                    if item.is_object() || item.is_array() {
+                        item_schema.find_duplicates(item, &path.index(index), errors);
                     }
                 }
             }
             _ => {}
         }
     }
+
+    /// Checks the items of one list, without descending into them.
+    fn find_repeated_items(&self, items: &[Value], path: &Path, errors: &mut Vec<FieldError>) {
+        match &self.list {
+            List::Atomic => {}
+            List::Set => report_repeats(items.iter().cloned(), path, errors),
+            List::Map(keys) => {
+                let first_non_object = items
+                    .iter()
+                    .position(|item| !item.is_object() && !item.is_null());
+                if let Some(index) = first_non_object {
+                    errors.push(FieldError::invalid(
+                        &path.index(index),
+                        items[index].clone(),
+                        "must be an object for an array of list-type map",
+                    ));
+                    return;
+                }
+                let item_keys = items.iter().map(|item| key_fields(item, keys));
+                report_repeats(item_keys, path, errors);
+            }
+        }
+    }
 }
 
 /// Returns the key fields of an item in a `map` list.
-fn identity(item: &Value, keys: &[Box<str>]) -> Value {
+fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
     let keys = keys
         .iter()
         .filter_map(|key| Some((key.to_string(), item.get(&**key)?.clone())));
@@ -81,11 +84,11 @@ fn identity(item: &Value, keys: &[Box<str>]) -> Value {
 /// Reports each repeated value once, at its second occurrence.
 fn report_repeats(values: impl Iterator<Item = Value>, path: &Path, errors: &mut Vec<FieldError>) {
     let mut seen: HashMap<String, usize> = HashMap::new();
-    for (at, value) in values.enumerate() {
+    for (index, value) in values.enumerate() {
         let times = seen.entry(value.to_string()).or_default();
         *times += 1;
         if *times == 2 && errors.len() < MAX_ERRORS {
-            errors.push(FieldError::duplicate(&path.index(at), value));
+            errors.push(FieldError::duplicate(&path.index(index), value));
         }
     }
 }
@@ -99,23 +102,21 @@ pub(super) struct OldItems<'a> {
 
 impl<'a> OldItems<'a> {
     pub fn new(list: &'a List, old: Option<&Value>) -> OldItems<'a> {
-        let (keys, items) = match (list, old) {
-            (List::Map(keys), Some(Value::Array(items))) => (keys.as_slice(), items.as_slice()),
-            _ => (&[][..], &[][..]),
+        let (List::Map(keys), Some(Value::Array(items))) = (list, old) else {
+            return OldItems {
+                keys: &[],
+                indices: HashMap::new(),
+            };
         };
-        // The items are inserted in reverse, so that the first of several equal keys wins.
-        let indices = items
-            .iter()
-            .enumerate()
-            .rev()
-            .map(|(at, item)| (identity(item, keys), at));
-        OldItems {
-            keys,
-            indices: indices.collect(),
+        let mut indices = HashMap::with_capacity(items.len());
+        for (index, item) in items.iter().enumerate() {
+            // The first of several items with equal keys wins.
+            indices.entry(key_fields(item, keys)).or_insert(index);
         }
+        OldItems { keys, indices }
     }
 
     pub fn index(&self, item: &Value) -> Option<usize> {
-        self.indices.get(&identity(item, self.keys)).copied()
+        self.indices.get(&key_fields(item, self.keys)).copied()
     }
 }

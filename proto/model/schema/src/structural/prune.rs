@@ -113,7 +113,10 @@ impl Pruning {
     /// Prunes the metadata of an embedded object. The root object, whose path is empty, is skipped,
     /// because its metadata is decoded separately.
     fn metadata(&mut self, key: &str, value: &mut Value) {
-        if let ("metadata", Value::Object(members), false) = (key, value, self.path.is_empty()) {
+        if key != "metadata" || self.path.is_empty() {
+            return;
+        }
+        if let Value::Object(members) = value {
             members.retain(|name, _| {
                 let known = OBJECT_META.split(' ').any(|known| known == name);
                 if !known {

@@ -1,6 +1,6 @@
 //! Converts a CRD's structural schema ([`Structural`]) to a type tree ([`Schema`]), which field
 //! ownership and server-side apply use. Each node of the tree is a [`Shape`]. It records the
-//! declared fields, and how a list or a map is merged. An *open* struct also keeps unknown fields.
+//! declared fields, and how a list or a map is merged.
 
 use super::{Additional, List, META_FIELDS, Structural, Type};
 use crate::tree::{Builder, Field, ListKey, ListKind, Scalar, Schema, Shape};
@@ -10,9 +10,10 @@ impl Structural {
     /// `preserveUnknownFields`.
     pub fn shapes(&self, preserve_unknown: bool) -> Schema {
         let mut types = Builder::default();
-        let mut root = self.shape(&mut types, true);
-        if let Shape::Struct { open, .. } = &mut root {
-            *open |= preserve_unknown;
+        let is_resource = true;
+        let mut root = self.shape(&mut types, is_resource);
+        if preserve_unknown && let Shape::Struct { open, .. } = &mut root {
+            *open = true;
         }
         types.finish(root)
     }
@@ -24,78 +25,87 @@ impl Structural {
             return Shape::Scalar(Scalar::IntOrString);
         }
         match self.kind {
-            Type::Array => {
-                let item = match &self.items {
-                    Some(items) => items.add_to(types),
-                    // Items without a schema have any type, and are not atomic.
-                    None => types.untyped(false),
-                };
-                let kind = match &self.list {
-                    List::Atomic => ListKind::Atomic,
-                    List::Set => ListKind::Set,
-                    List::Map(keys) => ListKind::Map(
-                        keys.iter()
-                            .map(|key| ListKey {
-                                name: key.clone(),
-                                default: self.default_of_key(key),
-                            })
-                            .collect(),
-                    ),
-                };
-                Shape::List { item, kind }
-            }
+            Type::Array => self.list_shape(types),
             Type::String => Shape::Scalar(Scalar::String),
             Type::Integer | Type::Number => Shape::Scalar(Scalar::Number),
             Type::Boolean => Shape::Scalar(Scalar::Boolean),
-            Type::Object | Type::Any => {
-                if let (Some(Additional::Of(values)), true) =
-                    (&self.additional, self.properties.is_empty())
-                {
-                    let value = values.add_to(types);
-                    return Shape::Map {
-                        value,
-                        atomic: self.atomic,
-                    };
-                }
-                // `preserve` is `x-kubernetes-preserve-unknown-fields`, and `embedded` is
-                // `x-kubernetes-embedded-resource`.
-                let open = self.preserve || matches!(self.additional, Some(Additional::Any(true)));
-                let is_resource = is_resource || self.embedded;
-                if self.properties.is_empty() && open && !is_resource {
-                    return Shape::Untyped {
-                        atomic: self.atomic,
-                    };
-                }
-                let mut fields: Vec<Field> = self
-                    .properties
-                    .iter()
-                    .filter(|(name, _)| !(is_resource && META_FIELDS.contains(&&***name)))
-                    .map(|(name, property)| {
-                        let ty = property.add_to(types);
-                        Field::plain(name, self.requires(name), ty)
-                    })
-                    .collect();
-                if is_resource {
-                    // The second argument says whether the field is required.
-                    fields.extend([
-                        Field::plain("apiVersion", false, types.string()),
-                        Field::plain("kind", false, types.string()),
-                        Field::plain("metadata", false, types.object_meta()),
-                    ]);
-                    fields.sort_by(|a, b| a.name.cmp(&b.name));
-                }
-                Shape::Struct {
-                    fields,
-                    atomic: self.atomic,
-                    open,
-                }
-            }
+            // `embedded` is `x-kubernetes-embedded-resource`.
+            Type::Object | Type::Any => self.object_shape(types, is_resource || self.embedded),
         }
+    }
+
+    fn list_shape(&self, types: &mut Builder) -> Shape {
+        let item = match &self.items {
+            Some(items) => items.add_to(types),
+            None => {
+                let atomic = false;
+                types.untyped(atomic)
+            }
+        };
+        let kind = match &self.list {
+            List::Atomic => ListKind::Atomic,
+            List::Set => ListKind::Set,
+            List::Map(keys) => ListKind::Map(
+                keys.iter()
+                    .map(|key| ListKey {
+                        name: key.clone(),
+                        default: self.default_of_key(key),
+                    })
+                    .collect(),
+            ),
+        };
+        Shape::List { item, kind }
+    }
+
+    fn object_shape(&self, types: &mut Builder, is_resource: bool) -> Shape {
+        let atomic = self.atomic;
+        if self.properties.is_empty()
+            && let Some(Additional::Of(values)) = &self.additional
+        {
+            let value = values.add_to(types);
+            return Shape::Map { value, atomic };
+        }
+        // An open struct keeps unknown fields. `preserve` is
+        // `x-kubernetes-preserve-unknown-fields`.
+        let open = self.preserve || matches!(self.additional, Some(Additional::Any(true)));
+        if self.properties.is_empty() && open && !is_resource {
+            return Shape::Untyped { atomic };
+        }
+        Shape::Struct {
+            fields: self.struct_fields(types, is_resource),
+            atomic,
+            open,
+        }
+    }
+
+    /// The fields, sorted by name. A resource always has the standard `apiVersion`, `kind` and
+    /// `metadata`, whatever its schema says about them.
+    fn struct_fields(&self, types: &mut Builder, is_resource: bool) -> Vec<Field> {
+        let mut fields = Vec::new();
+        for (name, property) in &self.properties {
+            let name: &str = name;
+            if is_resource && META_FIELDS.contains(&name) {
+                continue;
+            }
+            let ty = property.add_to(types);
+            fields.push(Field::plain(name, self.requires(name), ty));
+        }
+        if is_resource {
+            let required = false;
+            fields.extend([
+                Field::plain("apiVersion", required, types.string()),
+                Field::plain("kind", required, types.string()),
+                Field::plain("metadata", required, types.object_meta()),
+            ]);
+            fields.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        fields
     }
 
     /// Adds this schema's type to the tree, and returns its index there.
     fn add_to(&self, types: &mut Builder) -> u32 {
-        let shape = self.shape(types, false);
+        let is_resource = false;
+        let shape = self.shape(types, is_resource);
         types.push(shape)
     }
 

@@ -7,12 +7,16 @@ use std::sync::Arc;
 
 use base64::Engine;
 use caravel_cel::{ListKind, Type as CelType, Value as CelValue};
-use serde_json::Value;
+use serde_json::{Number, Value};
 
 use super::{Additional, List, Structural, Type};
 
 /// The maximum size of a request. Cost estimates use it where the schema sets no limit.
 const MAX_REQUEST_BYTES: u64 = 3 << 20;
+/// The bytes of JSON that a list's item needs besides its value: the comma.
+const LIST_ITEM_OVERHEAD: u64 = 1;
+/// The bytes that are assumed for the key, the colon and the comma of a map's entry.
+const MAP_ENTRY_OVERHEAD: u64 = 6;
 /// The metadata fields that rules can always read.
 const METADATA_FIELDS: [&str; 2] = ["name", "generateName"];
 
@@ -49,24 +53,28 @@ impl Structural {
             (Type::String, "date") => 12,
             (Type::String, "duration") => 3,
             (Type::String | Type::Array, _) => 2,
-            (Type::Object, _) => {
-                let required: BTreeMap<_, _> = self
-                    .limits
-                    .iter()
-                    .flat_map(|limits| &limits.required)
-                    .filter_map(|name| self.properties.get_key_value(name))
-                    .collect();
-                let sent = required
-                    .into_iter()
-                    .filter(|(_, property)| property.default.is_none());
-                // An object needs its braces, and each required field without a default needs two
-                // quotes, a colon and a comma.
-                2 + sent
-                    .map(|(name, property)| name.len() as u64 + 4 + property.min_bytes())
-                    .sum::<u64>()
-            }
+            (Type::Object, _) => self.min_object_bytes(),
             _ => 1,
         }
+    }
+
+    /// The length in bytes of an object that has only the required fields without a default.
+    fn min_object_bytes(&self) -> u64 {
+        const BRACES: u64 = 2;
+        const QUOTES_COLON_AND_COMMA: u64 = 4;
+        let required: BTreeMap<_, _> = self
+            .limits
+            .iter()
+            .flat_map(|limits| &limits.required)
+            .filter_map(|name| self.properties.get_key_value(name))
+            .collect();
+        let mut bytes = BRACES;
+        for (name, property) in required {
+            if property.default.is_none() {
+                bytes += name.len() as u64 + QUOTES_COLON_AND_COMMA + property.min_bytes();
+            }
+        }
+        bytes
     }
 
     /// The most bytes that a string can have. `maxLength` counts characters, which take up to four
@@ -83,13 +91,12 @@ impl Structural {
             .unwrap_or(MAX_REQUEST_BYTES - 2)
     }
 
-    /// Returns the type of `self` in this node's CEL rules, with the maximum sizes that cost
-    /// estimates need. `root` is true if the node is a whole object.
+    /// Returns the CEL type of this schema's values, with the maximum sizes that cost estimates
+    /// need. `root` is true for the schema of a whole resource.
     pub fn cel_type(&self, root: bool) -> CelType {
         // Without a declared limit, a list or map can have as many elements as fit into a request.
-        // `overhead` is the bytes of JSON that an element needs besides its value: the comma, and
-        // in a map also the key and the colon. The 2 is for the enclosing brackets.
-        let size = |element: &Structural, overhead| {
+        // The 2 is for the enclosing brackets.
+        let max_elements = |element: &Structural, overhead| {
             self.max_size()
                 .unwrap_or_else(|| (MAX_REQUEST_BYTES - 2) / (element.min_bytes() + overhead))
         };
@@ -107,30 +114,37 @@ impl Structural {
                 "date" | "date-time" => CelType::named("timestamp"),
                 _ => CelType::Simple("string", self.max_string_bytes()),
             },
-            (Type::Array, Some(item)) => CelType::List(item.cel_type(false).into(), size(item, 1)),
-            (Type::Object, Some(value)) => {
-                CelType::Map("string", value.cel_type(false).into(), size(value, 6))
-            }
-            (Type::Object, None) => {
-                let mut fields: BTreeMap<_, _> = self
-                    .properties
-                    .iter()
-                    .map(|(name, property)| (name.to_string(), property.cel_type(false)))
-                    .collect();
-                // The root and an `x-kubernetes-embedded-resource` always have these fields.
-                if root || self.embedded {
-                    let text = |name: &str| (name.to_owned(), CelType::Simple("string", 253));
-                    let mut meta = BTreeMap::from(METADATA_FIELDS.map(text));
-                    if let Some(CelType::Object(declared)) = fields.get("metadata") {
-                        meta.extend((**declared).clone());
-                    }
-                    fields.extend(["apiVersion", "kind"].map(text));
-                    fields.insert("metadata".to_owned(), CelType::Object(meta.into()));
-                }
-                CelType::Object(fields.into())
-            }
+            (Type::Array, Some(item)) => CelType::List(
+                item.cel_type(false).into(),
+                max_elements(item, LIST_ITEM_OVERHEAD),
+            ),
+            (Type::Object, Some(value)) => CelType::Map(
+                "string",
+                value.cel_type(false).into(),
+                max_elements(value, MAP_ENTRY_OVERHEAD),
+            ),
+            (Type::Object, None) => self.cel_object_type(root),
             _ => CelType::DYN,
         }
+    }
+
+    fn cel_object_type(&self, root: bool) -> CelType {
+        let mut fields: BTreeMap<_, _> = self
+            .properties
+            .iter()
+            .map(|(name, property)| (name.to_string(), property.cel_type(false)))
+            .collect();
+        // The root and an `x-kubernetes-embedded-resource` always have these fields.
+        if root || self.embedded {
+            let string_field = |name: &str| (name.to_owned(), CelType::Simple("string", 253));
+            let mut metadata = BTreeMap::from(METADATA_FIELDS.map(string_field));
+            if let Some(CelType::Object(declared)) = fields.get("metadata") {
+                metadata.extend((**declared).clone());
+            }
+            fields.extend(["apiVersion", "kind"].map(string_field));
+            fields.insert("metadata".to_owned(), CelType::Object(metadata.into()));
+        }
+        CelType::Object(fields.into())
     }
 
     /// Converts a value for CEL. A value that does not match the schema keeps its JSON type.
@@ -142,16 +156,7 @@ impl Structural {
         match value {
             Value::Null => CelValue::Null,
             Value::Bool(scalar) => CelValue::Bool(*scalar),
-            Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
-                (Some(whole), _) if self.kind != Type::Number => CelValue::Int(whole),
-                (_, scalar)
-                    if (self.kind == Type::Integer || self.int_or_string)
-                        && scalar.fract() == 0.0 =>
-                {
-                    CelValue::Int(scalar as i64)
-                }
-                (_, scalar) => CelValue::Double(scalar),
-            },
+            Value::Number(number) => self.cel_number(number),
             Value::String(text) => self.formatted(text).unwrap_or_else(|| CelValue::text(text)),
             Value::Array(items) => {
                 let kind = match &self.list {
@@ -180,6 +185,23 @@ impl Structural {
                     CelValue::Object(members)
                 }
             }
+        }
+    }
+
+    /// The schema decides between `int` and `double`: `1` is a `double` if the type is `number`,
+    /// and `1.0` is an `int` if the type is `integer`.
+    fn cel_number(&self, number: &Number) -> CelValue {
+        if let Some(integer) = number.as_i64()
+            && self.kind != Type::Number
+        {
+            return CelValue::Int(integer);
+        }
+        let float = number.as_f64().unwrap_or_default();
+        let expects_integer = self.kind == Type::Integer || self.int_or_string;
+        if expects_integer && float.fract() == 0.0 {
+            CelValue::Int(float as i64)
+        } else {
+            CelValue::Double(float)
         }
     }
 

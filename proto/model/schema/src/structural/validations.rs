@@ -20,7 +20,11 @@ use super::{MAX_ERRORS, Rule, Structural};
 const MAX_MESSAGE_BYTES: usize = 5 << 10;
 
 /// One value, as JSON and as CEL.
-type Pair<'a> = (&'a Value, &'a CelValue);
+#[derive(Clone, Copy)]
+struct Pair<'a> {
+    json: &'a Value,
+    cel: &'a CelValue,
+}
 
 impl Structural {
     /// Returns an error for each rule that `value` violates. On an update, `old` is the previous
@@ -36,12 +40,22 @@ impl Structural {
             return Vec::new();
         }
         with_stack(|| {
-            let (new, before) = (self.cel_value(value), old.map(|old| self.cel_value(old)));
+            let new_cel = self.cel_value(value);
+            let old_cel = old.map(|old| self.cel_value(old));
+            let new = Pair {
+                json: value,
+                cel: &new_cel,
+            };
+            let old = old
+                .zip(old_cel.as_ref())
+                .map(|(json, cel)| Pair { json, cel });
             let mut run = Validation {
                 budget,
                 errors: Vec::new(),
             };
-            let _ = run.node(self, (value, &new), old.zip(before.as_ref()), false, path);
+            let unchanged = false;
+            // The errors are returned even if the walk has stopped early.
+            let _ = run.check_node(self, new, old, unchanged, path);
             run.errors
         })
     }
@@ -53,17 +67,19 @@ struct Validation<'a> {
 }
 
 fn member<'a>(pair: Pair<'a>, key: &str) -> Option<Pair<'a>> {
-    pair.0.get(key).zip(pair.1.member(key))
+    let (json, cel) = pair.json.get(key).zip(pair.cel.member(key))?;
+    Some(Pair { json, cel })
 }
 
 fn item(pair: Pair<'_>, at: usize) -> Option<Pair<'_>> {
-    pair.0.get(at).zip(pair.1.item(at))
+    let (json, cel) = pair.json.get(at).zip(pair.cel.item(at))?;
+    Some(Pair { json, cel })
 }
 
 impl Validation<'_> {
     /// Evaluates the rules of `schema` and of its descendants. `unchanged` is true if the update
     /// left an enclosing value unchanged. Breaks after a fatal failure or too many errors.
-    fn node(
+    fn check_node(
         &mut self,
         schema: &Structural,
         new: Pair,
@@ -71,55 +87,58 @@ impl Validation<'_> {
         unchanged: bool,
         path: &Path,
     ) -> ControlFlow<()> {
-        if !schema.has_rules || new.0.is_null() {
+        if !schema.has_rules || new.json.is_null() {
             return ControlFlow::Continue(());
         }
-        let old = old.filter(|old| !old.0.is_null());
-        let unchanged = unchanged || old.is_some_and(|old| old.0 == new.0);
+        let old = old.filter(|old| !old.json.is_null());
+        let unchanged = unchanged || old.is_some_and(|old| old.json == new.json);
+        // Evaluate this node's own rules. One that cannot be evaluated is reported as an error too.
         for rule in &schema.rules {
-            let error = self.rule(schema, rule, new, old, unchanged, path);
-            let fatal = error.as_ref().is_err_and(Failure::is_fatal);
-            self.errors.extend(error.unwrap_or_else(|failure| {
-                Some(FieldError::invalid(
-                    path,
-                    schema.kind.name(),
-                    explain(&failure, rule),
-                ))
-            }));
-            if fatal || self.errors.len() >= MAX_ERRORS {
+            match self.check_rule(schema, rule, new, old, unchanged, path) {
+                Ok(None) => {}
+                Ok(Some(violation)) => self.errors.push(violation),
+                Err(failure) => {
+                    let detail = explain(&failure, rule);
+                    self.errors
+                        .push(FieldError::invalid(path, schema.kind.name(), detail));
+                    if failure.is_fatal() {
+                        return ControlFlow::Break(());
+                    }
+                }
+            }
+            if self.errors.len() >= MAX_ERRORS {
                 return ControlFlow::Break(());
             }
         }
-        for key in new
-            .0
-            .as_object()
-            .into_iter()
-            .flat_map(|members| members.keys())
-        {
-            if let Some(child_schema) = schema
-                .child(key)
-                .filter(|child_schema| child_schema.has_rules)
-                && let Some(new) = member(new, key)
-            {
-                self.node(
-                    child_schema,
-                    new,
-                    old.and_then(|old| member(old, key)),
-                    unchanged,
-                    &schema.path_to(path, key),
-                )?;
+        // Descend into the members of an object, and then into the items of a list.
+        if let Some(members) = new.json.as_object() {
+            for key in members.keys() {
+                if let Some(child_schema) = schema.child(key)
+                    && child_schema.has_rules
+                    && let Some(new_member) = member(new, key)
+                {
+                    let old_member = old.and_then(|old| member(old, key));
+                    let member_path = schema.path_to(path, key);
+                    self.check_node(
+                        child_schema,
+                        new_member,
+                        old_member,
+                        unchanged,
+                        &member_path,
+                    )?;
+                }
             }
         }
-        if let Some(child_schema) = schema
-            .items
-            .as_deref()
-            .filter(|child_schema| child_schema.has_rules)
+        if let Some(child_schema) = schema.items.as_deref()
+            && child_schema.has_rules
         {
             // Pair each item with the old item that has the same keys. Only a `map` list has keys.
-            let before = OldItems::new(&schema.list, old.map(|old| old.0));
-            for (at, new) in (0..).map_while(|at| item(new, at)).enumerate() {
-                let old = old.and_then(|old| item(old, before.index(new.0)?));
-                self.node(child_schema, new, old, unchanged, &path.index(at))?;
+            let old_items = OldItems::new(&schema.list, old.map(|old| old.json));
+            let mut at = 0;
+            while let Some(new_item) = item(new, at) {
+                let old_item = old.and_then(|old| item(old, old_items.index(new_item.json)?));
+                self.check_node(child_schema, new_item, old_item, unchanged, &path.index(at))?;
+                at += 1;
             }
         }
         ControlFlow::Continue(())
@@ -127,7 +146,7 @@ impl Validation<'_> {
 
     /// Evaluates one rule. Returns `Ok(Some(..))` if the rule is violated, and `Err` if it cannot
     /// be evaluated.
-    fn rule(
+    fn check_rule(
         &mut self,
         schema: &Structural,
         rule: &Rule,
@@ -137,21 +156,22 @@ impl Validation<'_> {
         path: &Path,
     ) -> Result<Option<FieldError>, Failure> {
         let parsed = rule.parsed();
-        let mut old = old.map(|old| old.1.clone());
+        let mut old_self = old.map(|old| old.cel.clone());
         if rule.optional_old_self() {
-            old = Some(CelValue::optional(old));
+            old_self = Some(CelValue::optional(old_self));
         }
-        // A transition rule is one that reads `oldSelf`.
+        // A transition rule is one that reads `oldSelf`, so it needs an old value. Any other rule
+        // is ratcheted.
         let skipped = if parsed.transition {
-            old.is_none()
+            old_self.is_none()
         } else {
             unchanged
         };
         if skipped {
             return Ok(None);
         }
-        let mut variables = vec![("self", new.1.clone())];
-        variables.extend(old.map(|old| ("oldSelf", old)));
+        let mut variables = vec![("self", new.cel.clone())];
+        variables.extend(old_self.map(|value| ("oldSelf", value)));
         let program = parsed
             .rule
             .as_ref()
@@ -162,9 +182,14 @@ impl Validation<'_> {
         ) {
             return Ok(None);
         }
+        // The rule is violated. Its text is the first that is usable of `messageExpression`,
+        // `message`, and the rule itself.
         let usable =
             |text: &str| (1..=MAX_MESSAGE_BYTES).contains(&text.len()) && !text.contains('\n');
-        let expression = parsed.message.iter().flatten().next();
+        let expression = match &parsed.message {
+            Some(Ok(compiled)) => Some(compiled),
+            Some(Err(_)) | None => None,
+        };
         let detail = match expression.map(|compiled| compiled.evaluate(&variables, self.budget)) {
             Some(Ok(CelValue::Text(text))) if usable(text.trim()) => text.trim().to_owned(),
             Some(Err(failure)) if failure.is_fatal() => return Err(failure),
@@ -173,33 +198,40 @@ impl Validation<'_> {
                 str::to_owned,
             ),
         };
-        // Report the error at the rule's `fieldPath`, if it has one. `true` allows the `['a.b']`
-        // notation.
-        let field = rule
-            .source
-            .field_path
-            .as_deref()
-            .and_then(|field| schema.field(field, true, path).ok());
-        let path = field.as_ref().map_or(path, |(_, path)| path);
-        let error = match rule.source.reason.as_deref() {
-            Some("FieldValueRequired") => FieldError::required(path, detail),
-            Some("FieldValueForbidden") => FieldError::forbidden(path, detail),
-            Some("FieldValueDuplicate") => FieldError {
-                detail,
-                ..FieldError::duplicate(path, "")
-            },
-            _ => FieldError::invalid(path, "", detail),
-        };
-        let large = new.0.is_object()
-            || new.0.is_array()
-            || new
-                .0
-                .as_str()
-                .is_some_and(|text| text.len() > MAX_MESSAGE_BYTES);
-        Ok(Some(FieldError {
-            value: (!large).then(|| new.0.clone()),
-            ..error
-        }))
+        Ok(Some(violation_error(schema, rule, new.json, path, detail)))
+    }
+}
+
+/// Builds the error for a `value` at `path` that violates `rule`.
+fn violation_error(
+    schema: &Structural,
+    rule: &Rule,
+    value: &Value,
+    path: &Path,
+    detail: String,
+) -> FieldError {
+    // Report the error at the rule's `fieldPath`, if it has one.
+    let allows_brackets = true;
+    let field_path = rule.source.field_path.as_deref();
+    let field = field_path.and_then(|text| schema.field(text, allows_brackets, path).ok());
+    let path = field.as_ref().map_or(path, |(_, path)| path);
+    let error = match rule.source.reason.as_deref() {
+        Some("FieldValueRequired") => FieldError::required(path, detail),
+        Some("FieldValueForbidden") => FieldError::forbidden(path, detail),
+        Some("FieldValueDuplicate") => FieldError {
+            detail,
+            ..FieldError::duplicate(path, "")
+        },
+        _ => FieldError::invalid(path, "", detail),
+    };
+    let is_short_scalar = match value {
+        Value::Object(_) | Value::Array(_) => false,
+        Value::String(text) => text.len() <= MAX_MESSAGE_BYTES,
+        _ => true,
+    };
+    FieldError {
+        value: is_short_scalar.then(|| value.clone()),
+        ..error
     }
 }
 
@@ -261,6 +293,7 @@ mod tests {
                 json!({"rule": "self.set + [2, 3] == [3, 2, 1] && self.set != [1, 1]"}),
                 "",
             ),
+            // Without an old value, a rule that reads `oldSelf` is skipped.
             (json!({"rule": "self != oldSelf && false"}), ""),
             (
                 json!({"rule": "oldSelf.hasValue()", "optionalOldSelf": true}),

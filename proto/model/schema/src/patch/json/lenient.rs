@@ -9,6 +9,7 @@ use json_patch::{AddOperation, PatchOperation};
 use serde_json::{Map, Value};
 
 pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
+    // If the patch is not valid as it is, try again with null for each missing `value`.
     serde_json::from_slice(patch).or_else(|strict_error| {
         let operations: Vec<Map<String, Value>> =
             serde_json::from_slice(patch).map_err(|_| strict_error)?;
@@ -26,18 +27,21 @@ pub(super) fn to_standard_operation(
     document: &Value,
     mut operation: PatchOperation,
 ) -> Option<PatchOperation> {
-    let (path, from, inserts) = match &mut operation {
-        PatchOperation::Add(op) => (&mut op.path, None, true),
-        PatchOperation::Remove(op) => (&mut op.path, None, false),
-        PatchOperation::Replace(op) => (&mut op.path, None, false),
-        PatchOperation::Test(op) => (&mut op.path, None, false),
-        PatchOperation::Move(op) => (&mut op.path, Some(&mut op.from), true),
-        PatchOperation::Copy(op) => (&mut op.path, Some(&mut op.from), true),
+    let (path, path_use) = match &mut operation {
+        PatchOperation::Add(op) => (&mut op.path, PathUse::Insert),
+        PatchOperation::Remove(op) => (&mut op.path, PathUse::Existing),
+        PatchOperation::Replace(op) => (&mut op.path, PathUse::Existing),
+        PatchOperation::Test(op) => (&mut op.path, PathUse::Existing),
+        PatchOperation::Move(op) => {
+            resolve_negative_indices(document, &mut op.from, PathUse::Existing);
+            (&mut op.path, PathUse::Insert)
+        }
+        PatchOperation::Copy(op) => {
+            resolve_negative_indices(document, &mut op.from, PathUse::Existing);
+            (&mut op.path, PathUse::Insert)
+        }
     };
-    resolve_negative_indices(document, path, inserts);
-    if let Some(from) = from {
-        resolve_negative_indices(document, from, false);
-    }
+    resolve_negative_indices(document, path, path_use);
     let is_absent_member = |path: &PointerBuf| {
         let parent = path
             .parent()
@@ -54,9 +58,16 @@ pub(super) fn to_standard_operation(
     }
 }
 
-/// Rewrites negative list indices as ordinary ones. For an insertion, -1 is the position after the
-/// last item.
-fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, inserts: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum PathUse {
+    /// The path names an existing value, so -1 is a list's last item.
+    Existing,
+    /// The path names the place for a new value, so a final -1 is the position after the last item.
+    Insert,
+}
+
+/// Rewrites negative list indices as ordinary ones.
+fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, path_use: PathUse) {
     if !path.as_str().contains("/-") {
         return;
     }
@@ -67,14 +78,13 @@ fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, inserts: bo
         let mut name = token.decoded().into_owned();
         at = match at {
             Some(Value::Array(items)) => {
-                let positions = items.len() + usize::from(inserts && tokens.peek().is_none());
-                let from_end = name
-                    .strip_prefix('-')
-                    .and_then(|digits| digits.parse().ok());
-                if let Some(index) = from_end
-                    .filter(|from_end| *from_end > 0)
-                    .and_then(|from_end| positions.checked_sub(from_end))
-                {
+                let inserts_here = path_use == PathUse::Insert && tokens.peek().is_none();
+                let positions = if inserts_here {
+                    items.len() + 1
+                } else {
+                    items.len()
+                };
+                if let Some(index) = index_from_end(&name, positions) {
                     name = index.to_string();
                 }
                 name.parse().ok().and_then(|index: usize| items.get(index))
@@ -84,6 +94,15 @@ fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, inserts: bo
         resolved.push_back(name);
     }
     *path = resolved;
+}
+
+/// Converts a negative index, if it is valid in a list with this many positions.
+fn index_from_end(token: &str, positions: usize) -> Option<usize> {
+    let distance: usize = token.strip_prefix('-')?.parse().ok()?;
+    if distance == 0 {
+        return None;
+    }
+    positions.checked_sub(distance)
 }
 
 #[cfg(test)]
