@@ -133,9 +133,9 @@ impl<K: Resource + Codec> Api<K> {
     where
         K: 'static,
     {
-        let decode = |raw: Raw| {
-            let decode = || caravel_codec::from_slice(&without_managed_fields(raw.json()));
-            caravel_host::blocking_if_large(raw.json().len(), decode)
+        let decode_watched = |raw: Raw| {
+            let parse = || caravel_codec::from_slice(&without_managed_fields(raw.json()));
+            caravel_host::blocking_if_large(raw.json().len(), parse)
                 .map_err(|error| watcher::Error::WatchFailed(Error::SerdeError(error)))
         };
         // All objects of a list page are ready at once. Yield between them, or decoding the whole
@@ -148,9 +148,9 @@ impl<K: Resource + Codec> Api<K> {
         });
         let events = events.map(move |event| {
             Ok(match event? {
-                Event::Apply(raw) => Event::Apply(decode(raw)?),
-                Event::Delete(raw) => Event::Delete(decode(raw)?),
-                Event::InitApply(raw) => Event::InitApply(decode(raw)?),
+                Event::Apply(raw) => Event::Apply(decode_watched(raw)?),
+                Event::Delete(raw) => Event::Delete(decode_watched(raw)?),
+                Event::InitApply(raw) => Event::InitApply(decode_watched(raw)?),
                 Event::Init => Event::Init,
                 Event::InitDone => Event::InitDone,
             })

@@ -46,6 +46,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long a server that is shutting down may take to finish its responses.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
+/// One API server.
 #[derive(Clone)]
 struct Backend {
     address: String,
@@ -61,7 +62,39 @@ impl Backend {
         self.fence.borrow().admits(&self.address)
     }
 
-    async fn until_refused_by_fence(&self) {
+    /// Tells the fence that the server is down.
+    fn report_down(&self) {
+        self.fence
+            .send_if_modified(|fence| fence.record_failure(&self.address));
+    }
+
+    /// Records the cluster and the source address that a `/readyz` response reports.
+    fn record_headers(&self, response: &http::response::Parts) {
+        let header = |name: &str| response.headers.get(name)?.to_str().ok();
+        let cluster = header(caravel_rpc::CLUSTER).and_then(Cluster::parse);
+        // An error such as 429 lacks the cluster header in every release, so it says nothing about
+        // the server's cluster. A success without the header comes from an earlier release, and is
+        // recorded as such.
+        if cluster.is_none() && !response.status.is_success() {
+            return;
+        }
+        self.fence
+            .send_if_modified(|fence| fence.record_response(&self.address, cluster));
+        let own_address = header(caravel_rpc::SOURCE).and_then(|text| text.parse().ok());
+        self.source
+            .send_replace(own_address.map_or(Source::NotReported, Source::Address));
+    }
+
+    /// Sets the state, and returns whether it has changed.
+    fn set_state(&self, new: State) -> bool {
+        self.state.send_if_modified(|state| {
+            let has_changed = *state != new;
+            *state = new;
+            has_changed
+        })
+    }
+
+    async fn until_not_admitted(&self) {
         let mut fence = self.fence.subscribe();
         // `self` holds the sender, so this cannot fail.
         let _ = fence.wait_for(|fence| !fence.admits(&self.address)).await;
@@ -76,8 +109,9 @@ enum State {
     Leads,
     /// Not probed yet.
     Unknown,
-    /// The server refuses connections.
+    /// The server refuses TCP connections.
     Refuses,
+    /// The server has failed its probes, or the fence does not admit it.
     Gone,
 }
 
@@ -97,18 +131,18 @@ pub async fn run(
     ca: String,
     shutdown: CancellationToken,
 ) {
-    run_with_changing_ca(
-        listeners,
-        servers,
-        watch::channel(ca).1,
-        watch::Sender::default(),
-        shutdown,
-    )
-    .await;
+    let (_ca_sender, fixed_ca) = watch::channel(ca);
+    let fence = watch::Sender::default();
+    run_with_changing_ca(listeners, servers, fixed_ca, fence, shutdown).await;
 }
 
 /// As [`run`], but `ca` may change when the CA is rotated. The caller also supplies `fence`, and so
 /// can set its initial state and observe its changes.
+///
+/// Two activities run concurrently, and share the list of backends:
+///
+/// - [`probe_all`] maintains the list, and runs a [`probe`] that sets each backend's [`State`].
+/// - [`accept_and_forward`] runs [`serve`] for each connection, which reads those states.
 pub async fn run_with_changing_ca(
     listeners: Vec<TcpListener>,
     servers: watch::Receiver<Vec<String>>,
@@ -133,6 +167,7 @@ async fn probe_all(
     fence: watch::Sender<Fence>,
     backends: Backends,
 ) {
+    // The key is the server's URL. Removing an entry drops its `JoinSet`, which stops the prober.
     let mut probers: BTreeMap<String, (Backend, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
@@ -158,7 +193,8 @@ async fn probe_all(
         }
         let listed = urls
             .iter()
-            .filter_map(|url| Some(probers.get(url)?.0.clone()));
+            .filter_map(|url| probers.get(url))
+            .map(|(backend, _)| backend.clone());
         backends.send_replace(listed.collect());
         if servers.changed().await.is_err() {
             // The list can no longer change, but the probers must keep running.
@@ -167,23 +203,19 @@ async fn probe_all(
     }
 }
 
-async fn probe(url: String, mut ca: watch::Receiver<String>, server: Backend) {
+/// Runs [`probe_with_ca`], and restarts it whenever the CA changes.
+async fn probe(url: String, mut ca: watch::Receiver<String>, backend: Backend) {
     loop {
-        let current = ca.borrow_and_update().clone();
+        let current_ca = ca.borrow_and_update().clone();
         tokio::select! {
-            () = probe_with(url.clone(), current, &server) => return,
+            () = probe_with_ca(url.clone(), current_ca, &backend) => return,
             Ok(()) = ca.changed() => {}
         }
     }
 }
 
-async fn probe_with(url: String, ca: String, server: &Backend) {
-    let Backend {
-        address,
-        state,
-        fence,
-        ..
-    } = server;
+/// Probes one server repeatedly, and updates its state. Returns only if no client can be built.
+async fn probe_with_ca(url: String, ca: String, backend: &Backend) {
     let config = Config {
         servers: vec![url.clone()],
         ca,
@@ -199,71 +231,73 @@ async fn probe_with(url: String, ca: String, server: &Backend) {
     };
     let mut failed_probes = 0;
     loop {
-        let response = timeout(PROBE_TIMEOUT, check_readyz(&client, server)).await;
-        failed_probes = if matches!(response, Ok(Ok(_))) {
+        let outcome = probe_once(&client, backend).await;
+        failed_probes = if outcome.is_ok() {
             0
         } else {
             failed_probes + 1
         };
-        if matches!(response, Ok(Ok(State::Refuses)) | Err(_)) {
-            fence.send_if_modified(|fence| fence.record_failure(address));
-        }
-        let next = match response {
-            _ if !server.is_admitted() => State::Gone,
-            Ok(Ok(reported)) => reported,
-            Ok(Err(NotReady)) | Err(_) if failed_probes >= FAILURE_THRESHOLD => State::Gone,
+        let next = match outcome {
+            _ if !backend.is_admitted() => State::Gone,
+            Ok(observed) => observed,
+            Err(ProbeFailed) if failed_probes >= FAILURE_THRESHOLD => State::Gone,
             // Keep the state until enough probes have failed.
-            Ok(Err(NotReady)) | Err(_) => *state.borrow(),
+            Err(ProbeFailed) => *backend.state.borrow(),
         };
-        if state.send_if_modified(|old| std::mem::replace(old, next) != next) {
+        let has_changed = backend.set_state(next);
+        if has_changed {
             tracing::info!(server = %url, state = ?next, "the API server");
         }
         sleep(PROBE_INTERVAL).await;
     }
 }
 
-struct NotReady;
+/// The server is not ready, or has not responded. A refused connection does not count as a failed
+/// probe, because it has its own state, [`State::Refuses`].
+struct ProbeFailed;
 
-/// Requests `/readyz`, and updates the fence and the source address from the response.
-async fn check_readyz(client: &kube::Client, server: &Backend) -> Result<State, NotReady> {
-    let request = http::Request::get("/readyz")
-        .body(kube::client::Body::empty())
-        .map_err(|_| NotReady)?;
-    let response = client.send(request).await;
-    let (response, body) = match response {
-        Ok(response) => response.into_parts(),
-        Err(error) if refused(&error) => return Ok(State::Refuses),
-        Err(_) => {
-            server
-                .fence
-                .send_if_modified(|fence| fence.record_failure(&server.address));
-            return Err(NotReady);
+/// Runs [`check_readyz`] with a timeout.
+async fn probe_once(client: &kube::Client, backend: &Backend) -> Result<State, ProbeFailed> {
+    match timeout(PROBE_TIMEOUT, check_readyz(client, backend)).await {
+        Ok(outcome) => outcome,
+        Err(_elapsed) => {
+            backend.report_down();
+            Err(ProbeFailed)
         }
-    };
-    let header = response.headers.get(caravel_rpc::CLUSTER);
-    let cluster = header.and_then(|header| Cluster::parse(header.to_str().ok()?));
-    // A success without the cluster header comes from an earlier release, and is recorded as such.
-    // An error such as 429 lacks the header in every release, so it says nothing about the server's
-    // cluster.
-    if cluster.is_some() || response.status.is_success() {
-        server
-            .fence
-            .send_if_modified(|fence| fence.record_response(&server.address, cluster));
-        let header = response.headers.get(caravel_rpc::SOURCE);
-        let source = header.and_then(|header| header.to_str().ok()?.parse().ok());
-        (server.source).send_replace(source.map_or(Source::NotReported, Source::Address));
-    }
-    // Drain the body, so that the next probe can reuse the connection.
-    let drained = body.collect_bytes().await;
-    match (drained, response.headers.contains_key(caravel_rpc::LEADS)) {
-        (Ok(_), leads) if response.status.is_success() => {
-            Ok(if leads { State::Leads } else { State::Ready })
-        }
-        _ => Err(NotReady),
     }
 }
 
-fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
+/// Requests `/readyz`, and updates the fence and the source address from the response.
+async fn check_readyz(client: &kube::Client, backend: &Backend) -> Result<State, ProbeFailed> {
+    let request = http::Request::get("/readyz")
+        .body(kube::client::Body::empty())
+        .map_err(|_| ProbeFailed)?;
+    let response = client.send(request).await;
+    let (head, body) = match response {
+        Ok(response) => response.into_parts(),
+        Err(error) => {
+            backend.report_down();
+            if is_connection_refused(&error) {
+                return Ok(State::Refuses);
+            }
+            return Err(ProbeFailed);
+        }
+    };
+    backend.record_headers(&head);
+    // Drain the body, so that the next probe can reuse the connection.
+    let drained = body.collect_bytes().await;
+    if drained.is_err() || !head.status.is_success() {
+        return Err(ProbeFailed);
+    }
+    let is_leader = head.headers.contains_key(caravel_rpc::LEADS);
+    Ok(if is_leader {
+        State::Leads
+    } else {
+        State::Ready
+    })
+}
+
+fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
         let io = error.downcast_ref::<std::io::Error>();
@@ -283,11 +317,13 @@ async fn accept_and_forward(
     backends: Backends,
     shutdown: &CancellationToken,
 ) {
+    // Each connection needs one permit of this pool, which is shared fairly among client addresses.
     let pool = Pool::new(limit);
     let mut connections = JoinSet::new();
     loop {
+        // Forget the connections that have closed.
         while connections.try_join_next().is_some() {}
-        let (client, source) = match shutdown.run_until_cancelled(listener.accept()).await {
+        let (client, peer) = match shutdown.run_until_cancelled(listener.accept()).await {
             None => break,
             Some(Ok(accepted)) => accepted,
             Some(Err(error)) => {
@@ -296,8 +332,8 @@ async fn accept_and_forward(
                 continue;
             }
         };
-        let Ok(permit) = pool.take(source.ip(), 1) else {
-            tracing::debug!(%source, "the source has its share of connections: closing another");
+        let Ok(permit) = pool.take(peer.ip(), 1) else {
+            tracing::debug!(source = %peer, "the source has its share of connections: closing another");
             continue;
         };
         let backends = backends.subscribe();
@@ -314,9 +350,10 @@ async fn accept_and_forward(
     while connections.join_next().await.is_some() {}
 }
 
+/// Connects a client to the best server, and copies bytes until the connection ends or must move.
 async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<Backend>>) {
     let begun = Instant::now();
-    let (mut server, backend) = loop {
+    let (mut upstream, backend) = loop {
         let known = backends.borrow().clone();
         match connect_to_best(&known).await {
             Some(reached) => break reached,
@@ -326,18 +363,19 @@ async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<Backend>>) {
     };
     // Disable Nagle's algorithm, because API messages are small. A failure to do so only adds
     // latency.
-    let _ = (client.set_nodelay(true), server.set_nodelay(true));
+    let _ = (client.set_nodelay(true), upstream.set_nodelay(true));
     // The node's own daemons connect from loopback, and pods from their addresses.
     let is_daemon = client.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
     // `copy_bidirectional` borrows the stream, so keepalive is set through a second descriptor.
-    let socket = SockRef::from(&server).try_clone();
+    let socket = SockRef::from(&upstream).try_clone();
     let keepalive =
         async { keepalive::adapt_to_nat(&socket?, backend.source.subscribe(), is_daemon).await };
     tokio::select! {
         // Either side may close or fail, and neither case needs handling.
-        _ = copy_bidirectional(&mut client, &mut server) => {}
+        _ = copy_bidirectional(&mut client, &mut upstream) => {}
         () = until_failover_is_due(&backend, backends) => {}
-        () = backend.until_refused_by_fence() => {}
+        () = backend.until_not_admitted() => {}
+        // This branch only runs the keepalive logic, and never ends the connection.
         () = keepalive.then(|_| std::future::pending()) => {}
     }
 }
@@ -346,8 +384,9 @@ async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<Backend>>) {
 async fn connect_to_best(backends: &[Backend]) -> Option<(TcpStream, Backend)> {
     let mut backends: Vec<_> = backends
         .iter()
-        .filter(|server| server.is_admitted())
+        .filter(|backend| backend.is_admitted())
         .collect();
+    // The random number spreads connections over the servers that have the same state.
     backends.sort_by_cached_key(|backend| {
         (
             *backend.state.borrow(),
@@ -355,12 +394,8 @@ async fn connect_to_best(backends: &[Backend]) -> Option<(TcpStream, Backend)> {
         )
     });
     for backend in backends {
-        if let Ok(Ok(stream)) = timeout(
-            CONNECT_TIMEOUT,
-            caravel_host::net::connect(&backend.address),
-        )
-        .await
-        {
+        let connecting = caravel_host::net::connect(&backend.address);
+        if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, connecting).await {
             return Some((stream, backend.clone()));
         }
     }
@@ -369,20 +404,26 @@ async fn connect_to_best(backends: &[Backend]) -> Option<(TcpStream, Backend)> {
 
 /// Returns when `backend` is gone or no longer listed, and another server is ready to take over.
 async fn until_failover_is_due(backend: &Backend, mut backends: watch::Receiver<Vec<Backend>>) {
-    let same = |other: &Backend| Arc::ptr_eq(&other.state, &backend.state);
+    let is_listed_in = |list: &[Backend]| {
+        list.iter()
+            .any(|other| Arc::ptr_eq(&other.state, &backend.state))
+    };
     loop {
+        // First wait until the server is down, or is no longer listed.
         let mut listed = backends.clone();
         tokio::select! {
             () = until_down_and_drained(backend.state.subscribe()) => {}
-            _ = listed.wait_for(|known| !known.iter().any(same)) => {}
+            _ = listed.wait_for(|known| !is_listed_in(known)) => {}
         }
+        // Then wait until any server is ready. Start over if the list changes meanwhile.
         let known = backends.borrow_and_update().clone();
         tokio::select! {
             () = any_ready(&known) => {}
             Ok(()) = backends.changed() => continue,
         }
         // The server that became ready may be `backend` itself. In that case, keep waiting.
-        if !backend.state.borrow().is_ready() || !known.iter().any(same) {
+        let has_recovered = backend.state.borrow().is_ready() && is_listed_in(&known);
+        if !has_recovered {
             return;
         }
     }
@@ -390,19 +431,21 @@ async fn until_failover_is_due(backend: &Backend, mut backends: watch::Receiver<
 
 async fn until_down_and_drained(mut state: watch::Receiver<State>) {
     let down = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
-    if down.await.is_ok_and(|state| *state == State::Refuses) {
+    let may_be_shutting_down = down.await.is_ok_and(|state| *state == State::Refuses);
+    if may_be_shutting_down {
         // Allow for a graceful shutdown. A killed server has already closed its connections.
         sleep(SHUTDOWN_GRACE).await;
     }
 }
 
+/// Waits until one of the servers is ready.
 async fn any_ready(backends: &[Backend]) {
     if backends.is_empty() {
         return std::future::pending().await;
     }
     let mut states: Vec<_> = backends
         .iter()
-        .map(|server| server.state.subscribe())
+        .map(|backend| backend.state.subscribe())
         .collect();
     let ready = states
         .iter_mut()

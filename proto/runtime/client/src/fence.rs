@@ -80,7 +80,8 @@ impl Fence {
         if is_newer {
             self.own.clone_from(&cluster);
         }
-        self.servers.insert(address.to_owned(), cluster.clone()) != Some(cluster) || is_newer
+        let previous = self.servers.insert(address.to_owned(), cluster.clone());
+        is_newer || previous != Some(cluster)
     }
 
     /// Records that a server is down, and returns whether that changed anything. A refused server
@@ -102,7 +103,7 @@ mod tests {
     #[test]
     fn only_the_newest_generation_is_admitted() {
         // Each case has the `ID/GENERATION` that the servers a and b report, and whether a, b and c
-        // are admitted. The server c never responds.
+        // are admitted. The server c never responds, and "" is a server that reports no cluster.
         for (a, b, expected) in [
             ("x/0", "x/0", [true, true, true]),
             ("x/0", "y/0", [true, true, true]),

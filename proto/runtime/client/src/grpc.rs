@@ -23,7 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// No server responds, or a certificate cannot be used.
 pub async fn channel(config: &Config) -> Result<Channel, ConnectError> {
-    Ok(connect_to_first(config).await?.1)
+    let (_url, channel) = connect_to_first(config).await?;
+    Ok(channel)
 }
 
 /// The URL of the first server that completes a handshake.
@@ -31,7 +32,8 @@ pub async fn channel(config: &Config) -> Result<Channel, ConnectError> {
 /// # Errors
 /// As [`channel`].
 pub async fn answering(config: &Config) -> Result<String, ConnectError> {
-    Ok(connect_to_first(config).await?.0)
+    let (url, _channel) = connect_to_first(config).await?;
+    Ok(url)
 }
 
 async fn connect_to_first(config: &Config) -> Result<(String, Channel), ConnectError> {

@@ -105,13 +105,17 @@ impl JoinError {
         let Some(cause) = caravel_tls::tls_cause(error) else {
             return JoinError::Unreachable(server.to_owned(), error.to_string());
         };
-        let variant = match cause {
+        let is_outside_validity = matches!(
+            cause,
             rustls::Error::InvalidCertificate(
-                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
-            ) => JoinError::Clock,
-            _ => JoinError::WrongCluster,
-        };
-        variant(server.to_owned(), Box::new(cause.clone()))
+                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
+            )
+        );
+        if is_outside_validity {
+            JoinError::Clock(server.to_owned(), Box::new(cause.clone()))
+        } else {
+            JoinError::WrongCluster(server.to_owned(), Box::new(cause.clone()))
+        }
     }
 }
 
@@ -181,22 +185,23 @@ pub async fn join_server(
 /// # Errors
 /// [`JoinError::Address`].
 pub fn check_servers(servers: &[String]) -> Result<(), JoinError> {
-    let errors: Option<Vec<_>> = servers
-        .iter()
-        .map(|server| crate::connect::authority(server).err())
-        .collect();
-    match errors.as_deref() {
-        Some([first, ..]) => Err(JoinError::Address(first.to_string())),
-        _ => Ok(()),
+    if servers.iter().any(|server| authority(server).is_ok()) {
+        return Ok(());
+    }
+    match servers.iter().find_map(|server| authority(server).err()) {
+        Some(first_error) => Err(JoinError::Address(first_error.to_string())),
+        // The list is empty.
+        None => Ok(()),
     }
 }
 
 /// A client certificate and its key, in PEM.
-type ClientCertificate<'a> = Option<(&'a str, &'a str)>;
+type ClientCertificate<'a> = (&'a str, &'a str);
 
+/// Makes the `call` at each server in turn, until one succeeds or fails permanently.
 async fn call_first_responding<A, F>(
     target: &JoinTarget,
-    identity: ClientCertificate<'_>,
+    certificate: Option<ClientCertificate<'_>>,
     call: impl Fn(JoinClient<Channel>) -> F,
 ) -> Result<A, JoinError>
 where
@@ -208,7 +213,7 @@ where
         // A candidate is an `Err` if the server belongs to a replaced cluster. Such candidates come
         // last, so no usable server is left to try.
         let server = candidate?;
-        match within_deadline(server, join_at(server, target, identity, &call)).await {
+        match within_deadline(server, join_at(server, target, certificate, &call)).await {
             Err(error) if error.is_temporary() => last_error = error,
             result => return result,
         }
@@ -227,12 +232,29 @@ async fn within_deadline<A>(
     })
 }
 
+async fn join_at<A, F>(
+    server: &str,
+    target: &JoinTarget,
+    certificate: Option<ClientCertificate<'_>>,
+    call: impl Fn(JoinClient<Channel>) -> F,
+) -> Result<A, JoinError>
+where
+    F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
+{
+    let connection = channel(server, &target.ca_hash, certificate).await?;
+    let answer = call(JoinClient::new(connection)).await;
+    let answer = answer.map_err(|status| JoinError::of_status(server, &status))?;
+    // Reject the response if the server belongs to a replaced cluster.
+    survey::verify(target, server, answer)
+}
+
+/// Opens a gRPC channel to a server whose certificate is signed by the CA with the hash `ca_hash`.
 async fn channel(
     server: &str,
     ca_hash: &str,
-    identity: ClientCertificate<'_>,
+    certificate: Option<ClientCertificate<'_>>,
 ) -> Result<Channel, JoinError> {
-    let connector = pinned_connector(ca_hash, identity).map_err(|e| JoinError::Refused {
+    let connector = pinned_connector(ca_hash, certificate).map_err(|e| JoinError::Refused {
         server: server.to_owned(),
         message: format!("the client certificate cannot be used: {e}"),
     })?;
@@ -240,7 +262,7 @@ async fn channel(
     grpc_over(server, tls).await
 }
 
-fn address(server: &str) -> Result<String, JoinError> {
+fn host_and_port(server: &str) -> Result<String, JoinError> {
     authority(server).map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))
 }
 
@@ -248,7 +270,7 @@ async fn handshake(
     server: &str,
     connector: TlsConnector,
 ) -> Result<caravel_tls::Stream, JoinError> {
-    let address = address(server)?;
+    let address = host_and_port(server)?;
     let uri: http::Uri = server
         .parse()
         .map_err(|_| JoinError::Unreachable(server.to_owned(), "not a URL".into()))?;
@@ -267,7 +289,7 @@ async fn handshake(
 }
 
 async fn grpc_over(server: &str, tls: caravel_tls::Stream) -> Result<Channel, JoinError> {
-    let address = address(server)?;
+    let address = host_and_port(server)?;
     // The connector hands out the established connection once. The scheme is http because the
     // stream is already TLS.
     let mut connection = Some(TokioIo::new(tls));
@@ -285,25 +307,10 @@ async fn grpc_over(server: &str, tls: caravel_tls::Stream) -> Result<Channel, Jo
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))
 }
 
-async fn join_at<A, F>(
-    server: &str,
-    target: &JoinTarget,
-    identity: ClientCertificate<'_>,
-    call: impl Fn(JoinClient<Channel>) -> F,
-) -> Result<A, JoinError>
-where
-    F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
-{
-    let channel = channel(server, &target.ca_hash, identity).await?;
-    let answer = call(JoinClient::new(channel)).await;
-    let answer = answer.map_err(|status| JoinError::of_status(server, &status))?;
-    // Reject the response if the server belongs to a replaced cluster.
-    survey::verify(target, server, answer)
-}
-
+/// Configures TLS to trust only the CA with the hash `ca_hash`.
 fn pinned_connector(
     ca_hash: &str,
-    identity: ClientCertificate<'_>,
+    certificate: Option<ClientCertificate<'_>>,
 ) -> Result<TlsConnector, rustls::Error> {
     let provider = Arc::new(caravel_tls::provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
@@ -311,7 +318,7 @@ fn pinned_connector(
         .expect("ring serves TLS 1.2 and 1.3")
         .dangerous()
         .with_custom_certificate_verifier(pinned_ca(ca_hash.to_ascii_lowercase(), provider));
-    let mut config = match identity {
+    let mut config = match certificate {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
             let unreadable =

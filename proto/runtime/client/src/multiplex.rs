@@ -70,7 +70,7 @@ impl Multiplexer {
 }
 
 impl Pool {
-    async fn send(&self, request: Request<Body>) -> Result<Response<Stream>, BoxError> {
+    async fn send(&self, request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
         let (mut sender, mut permit) = self.reserve().await?;
         let response = match sender.try_send_request(request).await {
             Ok(response) => response,
@@ -84,7 +84,7 @@ impl Pool {
                 sender.send_request(request).await?
             }
         };
-        Ok(response.map(|body| Stream {
+        Ok(response.map(|body| ResponseBody {
             body,
             _permit: permit,
         }))
@@ -103,8 +103,9 @@ impl Pool {
             }
             // The timeout starts here, so waiting for the lock does not shorten it.
             let attempt = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
-            let timed_out = |_| format!("connecting to {} timed out", self.address);
-            connections.push(attempt.map_err(timed_out)??);
+            let connected =
+                attempt.map_err(|_| format!("connecting to {} timed out", self.address))?;
+            connections.push(connected?);
         }
     }
 
@@ -130,7 +131,7 @@ impl Pool {
 }
 
 impl tower::Service<Request<Body>> for Multiplexer {
-    type Response = Response<Stream>;
+    type Response = Response<ResponseBody>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
@@ -145,12 +146,12 @@ impl tower::Service<Request<Body>> for Multiplexer {
 }
 
 /// A response body, which occupies its stream until it is dropped.
-pub(crate) struct Stream {
+pub(crate) struct ResponseBody {
     body: Incoming,
     _permit: OwnedSemaphorePermit,
 }
 
-impl hyper::body::Body for Stream {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 

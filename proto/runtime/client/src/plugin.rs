@@ -75,9 +75,10 @@ impl Plugin {
 }
 
 fn credentials(exec: &ExecConfig) -> Result<Credentials, ConnectError> {
-    let parsed = execute(exec).and_then(|output| Ok(parse(&output)?));
+    let parsed = execute(exec).and_then(|output| parse(&output).map_err(String::from));
     parsed.map_err(|cause| ConnectError::Plugin {
         command: exec.command.clone().unwrap_or_default(),
+        // Put the cause on one line.
         cause: Vec::from_iter(cause.split_whitespace()).join(" "),
     })
 }

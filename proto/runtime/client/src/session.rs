@@ -85,7 +85,8 @@ impl Session {
         let mut tls = self.tls.clone();
         tls.alpn_protocols = vec![protocol.into()];
         let name = FixedServerNameResolver::new(self.server_name(server)?);
-        Ok(HttpsConnector::new(tcp, tls, true, Arc::new(name)))
+        let force_https = true;
+        Ok(HttpsConnector::new(tcp, tls, force_https, Arc::new(name)))
     }
 
     /// Adds the URL of `server`, the bearer token and the impersonation headers to every request of `transport`.

@@ -7,6 +7,9 @@
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+/// A connection limit that the tests do not reach.
+const AMPLE_CONNECTIONS: usize = 9;
+
 async fn server() -> (Backend, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -29,8 +32,9 @@ async fn connections_to_a_failed_server_are_closed_and_new_ones_go_to_another() 
     let backends: Backends = Arc::new(watch::Sender::new(vec![first.clone(), second]));
     let mut running = JoinSet::new();
     let shutdown = CancellationToken::new();
-    running
-        .spawn(async move { accept_and_forward(balancer_listener, 9, backends, &shutdown).await });
+    running.spawn(async move {
+        accept_and_forward(balancer_listener, AMPLE_CONNECTIONS, backends, &shutdown).await
+    });
     let mut client = TcpStream::connect(address).await.unwrap();
     let (mut server_side, _) = first_listener.accept().await.unwrap();
     server_side.write_all(b"1").await.unwrap();
@@ -116,6 +120,7 @@ async fn ready_servers_are_tried_first_and_the_others_as_a_last_resort() {
             .iter()
             .position(|known| known.address == backend.address)
     };
+    // The choice among equals is random, so repeat until each has been chosen.
     let mut seen = [false; 2];
     while seen != [true; 2] {
         seen[chosen_index([Ready, Ready]).await.unwrap()] = true;
@@ -226,8 +231,9 @@ async fn a_server_that_restarts_is_waited_for() {
     let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
     let mut running = JoinSet::new();
     let shutdown = CancellationToken::new();
-    running
-        .spawn(async move { accept_and_forward(balancer_listener, 9, backends, &shutdown).await });
+    running.spawn(async move {
+        accept_and_forward(balancer_listener, AMPLE_CONNECTIONS, backends, &shutdown).await
+    });
     client.write_all(b"1").await.unwrap();
     sleep(RECONNECT_DELAY).await;
     let restarted = TcpListener::bind(address).await.unwrap();

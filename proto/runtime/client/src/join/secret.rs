@@ -29,6 +29,7 @@ const DELAY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// See [`JoinError`]. The error is temporary unless a server has refused.
 pub async fn ca_hash(servers: &[String], secret: &str) -> Result<String, JoinError> {
     check_servers(servers)?;
+    // The first permanent error is reported, or else the last temporary one.
     let mut reported: Option<JoinError> = None;
     for server in servers {
         match Box::pin(authenticate(server, secret)).await {

@@ -4,7 +4,15 @@
 //! Each server reports its cluster's ID and *generation*, which is a number that each restore or
 //! reset increases. The client's *fence* remembers the highest generation that was reported, and
 //! admits only the servers of that generation. To learn that generation, the client probes all
-//! servers before it sends its request to any of them.
+//! servers before it sends its request to any of them ([`candidates`]). It then checks the response
+//! to that request too ([`verify`]).
+//!
+//! ```text
+//! server   probe result    outcome
+//! a        generation 0    refused
+//! b        no response     tried second
+//! c        generation 5    tried first
+//! ```
 
 use super::{JoinError, JoinTarget, channel};
 use crate::fence::{Cluster, Fence};
@@ -14,11 +22,13 @@ use tower::ServiceExt as _;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The servers to try, in order. An `Err` stands for a server of a replaced cluster.
+/// The servers to try, in order. An `Err` stands for a server of a replaced cluster. `target` has
+/// the servers' URLs, the hash of their CA, and the fence, which is kept in a watch channel.
 pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinError>> {
     let probes = target.servers.iter().map(|server| async {
-        let probe = tokio::time::timeout(PROBE_TIMEOUT, probe(server, &target.ca_hash));
-        probe.await.ok().flatten()
+        let report = tokio::time::timeout(PROBE_TIMEOUT, probe(server, &target.ca_hash));
+        // A timeout counts as no response.
+        report.await.unwrap_or(None)
     });
     let reports = join_all(probes).await;
     let mut ordered = Vec::new();
@@ -49,6 +59,7 @@ fn reported(headers: &http::HeaderMap) -> ReportedCluster {
 }
 
 /// Orders the servers: admitted ones, then unresponsive ones, then those that the fence refuses.
+/// `reports` has the result of `probe` for each server.
 fn order<'a>(
     fence: &mut Fence,
     servers: &'a [String],
@@ -64,6 +75,7 @@ fn order<'a>(
             None => silent.push(server),
         }
     }
+    // Consult the fence only now, because any report can raise the highest generation.
     let (admitted, refused): (Vec<_>, Vec<_>) = responding
         .into_iter()
         .partition(|server| fence.admits(server));

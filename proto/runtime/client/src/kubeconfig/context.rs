@@ -1,5 +1,13 @@
 //! Resolves the current context of a kubeconfig into servers and credentials.
 //!
+//! *Static credentials* are a client certificate or a token that the kubeconfig contains or names.
+//! A context is resolved in up to three steps:
+//!
+//! 1. `Context::current` finds the context's cluster and user.
+//! 2. `without_plugins` reads the CA and the static credentials. [`Kubeconfig::parse`] stops here.
+//! 3. `with_plugins` passes that result through the loader of the `kube` crate (`into_config`), and
+//!    builds a `Session`, which holds the TLS settings and runs the exec plugin.
+//!
 //! Where `kube` differs from client-go, this follows client-go: base64 may contain line breaks, a
 //! token file is trimmed and takes precedence over `token`, and static credentials take precedence
 //! over an exec plugin.
@@ -135,22 +143,29 @@ impl Context {
                 auth.client_key_data = Some(encode_base64(key.as_bytes()).into());
             }
             Credential::Token(token) => auth.token = Some(token.clone().into()),
+            // The loader sees a plugin only if there are no static credentials.
             _ => (auth.exec, auth.auth_provider) = (user.exec, user.auth_provider),
         }
         let has_ca = !resolved.ca.is_empty();
+        // The CA has been read already, so the loader gets it inline and not as a path.
         cluster.certificate_authority = None;
         cluster.certificate_authority_data = has_ca.then(|| encode_base64(resolved.ca.as_bytes()));
-        cluster.insecure_skip_tls_verify.take_if(|_| has_ca);
-        cluster.tls_server_name.take_if(|name| name.is_empty());
+        // With a CA, the server is always verified.
+        if has_ca {
+            cluster.insecure_skip_tls_verify = None;
+        }
+        if cluster.tls_server_name.as_deref() == Some("") {
+            cluster.tls_server_name = None;
+        }
         // No proxy is ever used. But if `proxy_url` is unset, kube's loader reads HTTPS_PROXY, and
-        // fails if it cannot parse the value. So the loader gets a placeholder. An exec plugin is
-        // given the original value.
+        // fails if it cannot parse the value. So the loader gets a placeholder.
         let proxy_url = cluster.proxy_url.replace("/".to_owned());
         if proxy_url.as_ref().is_some_and(|url| !url.is_empty()) {
             tracing::warn!("the kubeconfig's proxy-url is not supported: connecting directly");
         }
-        let mut config =
-            kube::Config::try_from(single(cluster, auth)).map_err(KubeconfigError::Loader)?;
+        let mut config = kube::Config::try_from(single_context(cluster, auth))
+            .map_err(KubeconfigError::Loader)?;
+        // An exec plugin is told about the cluster, and must see the original `proxy_url`.
         if let Some(exec) = &mut config.auth_info.exec
             && let Some(cluster) = &mut exec.cluster
         {
@@ -162,7 +177,7 @@ impl Context {
 }
 
 /// A kubeconfig with one context, in which every name is empty.
-fn single(cluster: Cluster, user: AuthInfo) -> config::Kubeconfig {
+fn single_context(cluster: Cluster, user: AuthInfo) -> config::Kubeconfig {
     let context = config::Context {
         user: Some(String::new()),
         ..Default::default()
@@ -201,6 +216,8 @@ pub(super) fn missing_certificate_or_key(user: &AuthInfo) -> Option<&'static str
     }
 }
 
+/// Returns the first of these that the user has: a client certificate with its key, a readable
+/// token file, or an inline token.
 fn static_credential(user: &AuthInfo) -> Result<Credential, KubeconfigError> {
     let cert = pem(
         user.client_certificate_data.as_deref(),
@@ -216,6 +233,7 @@ fn static_credential(user: &AuthInfo) -> Result<Credential, KubeconfigError> {
     let token = match (user.token_file.as_deref().map(read), inline) {
         (Some(Ok(token)), _) => token,
         (_, Some(token)) if !token.is_empty() => token.to_owned(),
+        // An unreadable token file is an error only if there is no inline token.
         (Some(Err(error)), _) => return Err(error),
         (None, _) => return Ok(Credential::Anonymous),
     };

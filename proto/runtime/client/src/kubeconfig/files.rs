@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 pub struct Files {
     merged: config::Kubeconfig,
-    /// The original text of the file. It is kept only for a single file that has no relative paths
-    /// and whose current context is not overridden.
+    /// The original text, which `to_yaml` returns if reading changed nothing. That is so for a
+    /// single file that has no relative paths and whose current context is not overridden.
     verbatim: Option<String>,
 }
 
@@ -23,10 +23,13 @@ impl Files {
         let mut paths: Vec<PathBuf> = std::env::split_paths(list)
             .filter(|path| path.exists())
             .collect();
+        // Treat `list` as one path if that file exists, since a name may contain a colon. Do the
+        // same if no file exists, so that the read below reports the error.
         if list.exists() || paths.is_empty() {
             paths = vec![list.to_owned()];
         }
         let context = context.filter(|name| !name.is_empty());
+        // The first value wins in a merge, so these fields override those of every file.
         let mut merged = config::Kubeconfig {
             api_version: Some("v1".to_owned()),
             kind: Some("Config".to_owned()),
@@ -41,8 +44,12 @@ impl Files {
             let file: Option<config::Kubeconfig> = caravel_yaml::from_str(&text)
                 .map_err(|error| KubeconfigError::Invalid(shown(), error))?;
             let mut file = file.unwrap_or_default();
-            (file.api_version, file.kind) = (None, None);
-            file.current_context.take_if(|name| name.is_empty());
+            // `merged` already has these two fields.
+            file.api_version = None;
+            file.kind = None;
+            if file.current_context.as_deref() == Some("") {
+                file.current_context = None;
+            }
             let had_relative_paths = resolve_paths(&mut file, path);
             if !had_relative_paths && paths.len() == 1 && context.is_none() {
                 verbatim = Some(text);
@@ -72,9 +79,12 @@ impl Files {
         self.verbatim.clone().unwrap_or_else(merged)
     }
 
-    /// Returns `edited`, a modified result of [`Self::without_plugins`], as YAML. The original user
-    /// is restored if `edited` has no credentials, which keeps an exec plugin. `tls-server-name`
-    /// and `insecure-skip-tls-verify` are restored if they still apply.
+    /// Returns `edited`, a modified result of [`Self::without_plugins`], as YAML. A [`Kubeconfig`]
+    /// has no field for some settings, so these are copied from the original files:
+    ///
+    /// - the user, with its exec plugin, if `edited` has no credentials;
+    /// - `tls-server-name`, if the server is unchanged;
+    /// - `insecure-skip-tls-verify`, if `edited` has no CA.
     pub fn export(&self, edited: &Kubeconfig) -> Result<String, KubeconfigError> {
         let Context { cluster, user, .. } = Context::current(&self.merged)?;
         let mut file = edited.to_json()?;
@@ -96,6 +106,7 @@ impl Files {
 /// read. Returns whether any path was relative.
 fn resolve_paths(file: &mut config::Kubeconfig, path: &Path) -> bool {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    // First collect every field that holds a path, and then rewrite the relative ones.
     let clusters = file
         .clusters
         .iter_mut()
@@ -111,7 +122,7 @@ fn resolve_paths(file: &mut config::Kubeconfig, path: &Path) -> bool {
             &mut user.client_key,
             &mut user.token_file,
         ]);
-        // A bare command is looked up in PATH.
+        // A command without a slash is looked up in PATH, and so is not a relative path.
         let command = user.exec.as_mut().map(|exec| &mut exec.command);
         fields.extend(
             command.filter(|command| command.as_ref().is_some_and(|name| name.contains('/'))),
@@ -119,7 +130,9 @@ fn resolve_paths(file: &mut config::Kubeconfig, path: &Path) -> bool {
     }
     let mut has_changed = false;
     for field in fields {
-        field.take_if(|name| name.is_empty());
+        if field.as_deref() == Some("") {
+            *field = None;
+        }
         if let Some(name) = field
             && Path::new(name).is_relative()
         {

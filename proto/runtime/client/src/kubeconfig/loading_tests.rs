@@ -92,6 +92,7 @@ async fn each_kind_of_user_sends_its_token() {
         );
         assert_eq!(header(&kubeconfig, "impersonate-user").await, "jane");
     }
+    // The plugin has run only for the last user, and only once for both of its requests.
     assert_eq!(std::fs::read_to_string(runs).unwrap().lines().count(), 1);
 }
 

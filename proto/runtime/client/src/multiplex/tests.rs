@@ -19,6 +19,8 @@ use tokio_rustls::TlsAcceptor;
 use super::MAX_STREAMS_PER_CONNECTION;
 use crate::connect::{Config, Credential, install_crypto, multiplexed_client};
 
+const SERVER_STREAM_LIMIT: u32 = 250;
+
 struct Fixture {
     client: kube::Client,
     connections: Arc<Mutex<JoinSet<()>>>,
@@ -56,7 +58,7 @@ impl Fixture {
                 let (stream, _) = listener.accept().await.unwrap();
                 let stream = TokioIo::new(acceptor.accept(stream).await.unwrap());
                 let serving = Builder::new(TokioExecutor::new())
-                    .max_concurrent_streams(250)
+                    .max_concurrent_streams(SERVER_STREAM_LIMIT)
                     .serve_connection(stream, hyper::service::service_fn(respond));
                 let serving = async { drop(serving.await) };
                 crate::spawn::spawn(&mut *accepted.lock().await, serving);
@@ -99,6 +101,7 @@ async fn watches_share_a_connection_until_it_is_full() {
     let fixture = Fixture::start().await;
     let watches = fixture.open("/watch", MAX_STREAMS_PER_CONNECTION).await;
     assert_eq!(fixture.connections().await, 1);
+    // These watches fill a second connection, so the GET needs a third.
     let more = fixture.open("/watch", MAX_STREAMS_PER_CONNECTION).await;
     assert_eq!(fixture.get().await, "ok");
     assert_eq!(fixture.connections().await, 3);
