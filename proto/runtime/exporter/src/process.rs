@@ -8,6 +8,13 @@ use prometheus::{Counter, Gauge};
 /// The tick rate of `/proc/self/stat` is 100 on every Linux that Caravel supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+// These are the numbers of fields of `/proc/self/stat`, as in proc(5).
+const FIRST_AFTER_COMMAND: usize = 3;
+const UTIME: usize = 14;
+const STIME: usize = 15;
+const STARTTIME: usize = 22;
+const VSIZE: usize = 23;
+
 pub(crate) fn families() -> Vec<MetricFamily> {
     let mut out = Vec::new();
     let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else {
@@ -21,44 +28,47 @@ pub(crate) fn families() -> Vec<MetricFamily> {
         .split_whitespace()
         .map(|field| field.parse().unwrap_or(0.0))
         .collect();
-    // `number` is the field's number in proc(5). The first field after the command name is 3.
-    // Fields 14 and 15 are `utime` and `stime`, 22 is `starttime`, and 23 is `vsize`.
-    let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0.0);
+    let field = |number: usize| {
+        fields
+            .get(number - FIRST_AFTER_COMMAND)
+            .copied()
+            .unwrap_or(0.0)
+    };
     if let Ok(counter) = Counter::new(
         "process_cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
     ) {
-        counter.inc_by((field(14) + field(15)) / TICKS_PER_SECOND);
+        counter.inc_by((field(UTIME) + field(STIME)) / TICKS_PER_SECOND);
         out.extend(counter.collect());
     }
-    let mut gauge = |name: &str, help: &str, value: f64| {
+    let mut add_gauge = |name: &str, help: &str, value: f64| {
         if let Ok(gauge) = Gauge::new(name, help) {
             gauge.set(value);
             out.extend(gauge.collect());
         }
     };
     if let Some(bytes) = resident_bytes() {
-        gauge(
+        add_gauge(
             "process_resident_memory_bytes",
             "Resident memory size in bytes.",
             bytes,
         );
     }
-    gauge(
+    add_gauge(
         "process_virtual_memory_bytes",
         "Virtual memory size in bytes.",
-        field(23),
+        field(VSIZE),
     );
     if let Some(boot) = boot_time() {
-        gauge(
+        add_gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
-            boot + field(22) / TICKS_PER_SECOND,
+            boot + field(STARTTIME) / TICKS_PER_SECOND,
         );
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         #[allow(clippy::cast_precision_loss)]
-        gauge(
+        add_gauge(
             "process_open_fds",
             "Number of open file descriptors.",
             files.count() as f64,

@@ -43,6 +43,8 @@ const BUCKETS: &[f64] = &[
     0.001, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0,
     8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
 ];
+/// The buckets of the SLI histogram start at 0.05 s.
+const FIRST_SLI_BUCKET: usize = 3;
 
 impl RequestMetrics {
     /// Creates and registers the metrics.
@@ -74,7 +76,7 @@ impl RequestMetrics {
                     "apiserver_request_sli_duration_seconds",
                     "Response latency distribution in seconds of requests that are not dry runs or watches, including webhooks and queuing.",
                 )
-                .buckets(BUCKETS[3..].to_vec()),
+                .buckets(BUCKETS[FIRST_SLI_BUCKET..].to_vec()),
                 &["component", "group", "resource", "scope", "subresource", "verb", "version"],
             )
             .map_err(register_error)?,

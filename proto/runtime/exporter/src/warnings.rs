@@ -56,6 +56,7 @@ pub struct Report {
 #[must_use = "a warning is withdrawn when it is dropped"]
 pub struct Warning {
     id: u64,
+    /// The list that has this warning. A simulation may drop the warning outside its own host.
     entries: &'static Entries,
 }
 
@@ -142,19 +143,19 @@ mod tests {
 
     #[test]
     fn a_warning_is_listed_once_while_it_is_held() {
-        let listed = active;
+        // Each `é` has two bytes, so the message is too long, and is truncated.
         let first = Warning::problem("é".repeat(MAX_TEXT_BYTES), "fix it");
         let second = Warning::problem("é".repeat(MAX_TEXT_BYTES), "fix it");
         assert_eq!(
-            listed()
+            active()
                 .iter()
                 .map(|entry| entry.message.len())
                 .collect::<Vec<_>>(),
             [MAX_TEXT_BYTES]
         );
         drop(first);
-        assert_eq!(listed().len(), 1);
+        assert_eq!(active().len(), 1);
         drop(second);
-        assert_eq!(listed(), []);
+        assert_eq!(active(), []);
     }
 }
