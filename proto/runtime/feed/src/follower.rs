@@ -24,9 +24,10 @@ type Body = Box<dyn AsyncBufRead + Send + Unpin>;
 pub struct Follower {
     /// The revision of the last batch.
     revision: u64,
+    /// The open stream. `next` takes it out while reading, so an error or a cancellation drops it.
     body: Option<Body>,
-    /// The number of connection attempts, which determines the back-off. It is reset to 1 when a
-    /// connection proves healthy by delivering a second batch.
+    /// The number of connection attempts since the last reset. It sets the longest wait before the
+    /// next attempt: none for 0, 500 ms for 1, 1 s for 2, and so on.
     attempts: u32,
     /// When the last connection delivered its first batch.
     synced_at: Option<Instant>,
@@ -55,12 +56,16 @@ impl Follower {
         let batch = Batch::read(&mut body).await.inspect_err(|error| {
             let has_lasted = self.synced_at.is_some_and(|at| at.elapsed() >= HEARTBEAT);
             if has_lasted && matches!(error, FeedError::Closed) {
+                // The server closed the stream routinely, so reconnect at once.
                 self.attempts = 0;
             }
         })?;
         if batch.replaces_table {
+            // This is the connection's first batch. The back-off is not reset yet, so it keeps
+            // growing if each connection fails right after its first batch.
             self.synced_at = Some(Instant::now());
         } else {
+            // A further batch shows that the connection is healthy, so use the shortest back-off.
             self.attempts = 1;
         }
         self.revision = batch.revision;
@@ -68,7 +73,7 @@ impl Follower {
         Ok(batch)
     }
 
-    /// Forgets the position, so that the next batch is a snapshot.
+    /// Forgets the position, so that the next batch contains every object.
     pub fn reset(&mut self) {
         self.revision = 0;
         self.body = None;

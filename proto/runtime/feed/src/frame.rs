@@ -1,10 +1,10 @@
-//! The request and the framing of the *node feed*. In this stream, a server sends a node the
-//! Services, EndpointSlices and Nodes that the node needs to route traffic. The node's copy of
-//! these objects is its *table*.
+//! The request and the framing of the node feed: the stream in which a server sends a node the
+//! Services, EndpointSlices and Nodes that it needs to route traffic. The node keeps these objects
+//! in a table.
 //!
-//! The stream is a sequence of *batches*, each of which takes the table to a later revision. A
-//! batch is any number of *chunk* frames, which hold compressed operations on objects, followed by
-//! one *commit* frame.
+//! The stream is a sequence of [`Batch`]es, each of which takes the table to a later revision. A
+//! batch is any number of chunk frames, which hold compressed operations on objects, followed by
+//! one commit frame.
 //!
 //! A frame is a type byte, a 32-bit length and a payload. All integers are big-endian.
 
@@ -29,7 +29,8 @@ pub(crate) const READ_TIMEOUT: Duration = HEARTBEAT.saturating_mul(3);
 pub(crate) const MAX_CHUNK_BYTES: usize = 8 << 20;
 const MAX_BATCH_BYTES: usize = 1 << 30;
 const HEADER_BYTES: usize = 5;
-const COMMIT_PAYLOAD_BYTES: usize = 24;
+/// A commit has a revision and a checksum.
+const COMMIT_PAYLOAD_BYTES: usize = size_of::<u64>() + size_of::<u128>();
 
 /// The type of a frame whose payload is operations, compressed with Zstandard.
 const CHUNK_FRAME: u8 = 1;
@@ -83,13 +84,15 @@ impl Batch {
     /// Reads the next batch. It is not cancel-safe: the frames that were already read are lost.
     pub async fn read(body: &mut (dyn AsyncBufRead + Send + Unpin)) -> Result<Self, FeedError> {
         let mut chunks = Vec::new();
-        let mut size = 0;
+        let mut memory_used = 0;
         loop {
             let header = read_exact(body, HEADER_BYTES).await?;
-            let length = (&header[1..]).get_u32() as usize;
-            size += length + size_of::<Vec<u8>>();
-            match header[0] {
-                CHUNK_FRAME if length <= MAX_CHUNK_BYTES && size <= MAX_BATCH_BYTES => {
+            let (frame_type, mut length_bytes) = (header[0], &header[1..]);
+            let length = length_bytes.get_u32() as usize;
+            // Count each chunk's `Vec` too, so that endless empty chunks also reach the limit.
+            memory_used += length + size_of::<Vec<u8>>();
+            match frame_type {
+                CHUNK_FRAME if length <= MAX_CHUNK_BYTES && memory_used <= MAX_BATCH_BYTES => {
                     chunks.push(read_exact(body, length).await?);
                 }
                 COMMIT_UPDATE | COMMIT_REPLACE if length == COMMIT_PAYLOAD_BYTES => {
@@ -97,7 +100,7 @@ impl Batch {
                     return Ok(Self {
                         revision: payload.get_u64(),
                         checksum: payload.get_u128(),
-                        replaces_table: header[0] == COMMIT_REPLACE,
+                        replaces_table: frame_type == COMMIT_REPLACE,
                         chunks,
                     });
                 }

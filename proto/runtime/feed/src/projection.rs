@@ -12,14 +12,21 @@ use serde_json::value::RawValue;
 use crate::kind::Kind;
 use Shape::{All, Each, Fields, Keys, OfType};
 
-/// Selects the parts of a JSON value to keep.
+/// Selects the parts of a JSON value to keep. For example, the shape `READY` below does this:
+///
+/// ```text
+/// input    [{"type":"Ready","status":"True","reason":"x"},{"type":"DiskPressure"}]
+/// output   [{"type":"Ready","status":"True"}]
+/// ```
 #[derive(Clone, Copy)]
 enum Shape {
+    /// The whole value.
     All,
+    /// The listed members of an object, each reduced by its own shape.
     Fields(&'static [(&'static str, Shape)]),
     /// The entries of a map whose keys satisfy the predicate.
     Keys(fn(&str) -> bool),
-    /// The items of a list.
+    /// The items of a list, each reduced by this shape.
     Each(&'static Shape),
     /// An object, but only if its `type` field has this value.
     OfType(&'static str, &'static Shape),
@@ -127,6 +134,7 @@ fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json).ok()
 }
 
+/// Returns the string that is nested in `json` under the keys of `path`.
 fn text_at<'a>(mut json: &'a str, path: &[&str]) -> Option<&'a str> {
     for name in path {
         json = members(json)?.remove(*name)?.get();
@@ -136,6 +144,9 @@ fn text_at<'a>(mut json: &'a str, path: &[&str]) -> Option<&'a str> {
 
 /// Appends the parts of `json` that `shape` selects. Returns `None` if there are none, and the
 /// caller then discards what was written.
+///
+/// For an object or a list, this function selects the children. `write_all` writes the punctuation
+/// around them, and calls this function again for each child.
 fn write(shape: Shape, json: &str, output: &mut String) -> Option<()> {
     match shape {
         All => {
@@ -174,7 +185,8 @@ fn write(shape: Shape, json: &str, output: &mut String) -> Option<()> {
     }
 }
 
-/// Writes an object or a list, unless it would be empty.
+/// Writes an object or a list, unless it would be empty. Each part has a member's name (`None` for
+/// a list item), the shape to reduce the part by, and the part's JSON.
 fn write_all<'a>(
     [open, close]: [char; 2],
     parts: impl Iterator<Item = (Option<&'a str>, Shape, &'a RawValue)>,
@@ -183,15 +195,21 @@ fn write_all<'a>(
     let start = output.len();
     for (name, shape, value) in parts {
         let before = output.len();
+        // The opening bracket is written with the first part, so an empty result leaves no text.
         output.push(if before == start { open } else { ',' });
         if let Some(name) = name {
             output.extend(["\"", name, "\":"]);
         }
         if write(shape, value.get(), output).is_none() {
+            // Nothing of this part is kept, so take back its separator and name.
             output.truncate(before);
         }
     }
-    (output.len() > start).then(|| output.push(close))
+    if output.len() == start {
+        return None;
+    }
+    output.push(close);
+    Some(())
 }
 
 #[cfg(test)]
@@ -201,11 +219,11 @@ mod tests {
 
     /// Removes the members and items whose value or `type` is `"drop"`, which marks what the
     /// projection must omit. Returns whether `value` itself is kept.
-    fn without_dropped(value: &mut Value) -> bool {
+    fn remove_dropped(value: &mut Value) -> bool {
         let is_kept = *value != "drop" && value["type"] != "drop";
         match value {
-            Value::Object(members) => members.retain(|_, member| without_dropped(member)),
-            Value::Array(items) => items.retain_mut(without_dropped),
+            Value::Object(members) => members.retain(|_, member| remove_dropped(member)),
+            Value::Array(items) => items.retain_mut(remove_dropped),
             _ => {}
         }
         is_kept
@@ -242,7 +260,7 @@ mod tests {
         ];
         for (kind, mut object) in cases {
             let projected = project(kind, object.to_string().as_bytes()).unwrap();
-            without_dropped(&mut object);
+            remove_dropped(&mut object);
             assert_eq!(serde_json::from_str::<Value>(&projected).unwrap(), object);
         }
         let not_an_image_peer =

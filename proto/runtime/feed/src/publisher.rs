@@ -2,24 +2,16 @@
 //! node. This module decides what to send on each stream, and encodes those bytes once for all
 //! streams that need them. It does no I/O.
 //!
-//! A *table* is all those objects at one revision. A *batch* takes a node from one table to a later
-//! one, and consists of compressed *chunks* and a final *commit* frame.
-//!
-//! A *version* is a published table. Its *churn* is the total size in bytes of all changes up to
-//! that version. So a stream's lag is the current churn minus the churn of the stream's version.
-//!
-//! A new stream gets the *checkpoint* (a recent table, already encoded) and the *tail* (the changes
-//! since the checkpoint). Each later batch is a *delta* from the stream's version to the current
-//! one.
+//! A [`Table`] is all those objects at one revision. A stream consists of *batches*
+//! ([`Delivery`]), each of which takes the node to the current table. The first batch is a recent
+//! table that is already encoded (the *checkpoint*), followed by the changes since then. Each later
+//! batch has only the changes since the previous one.
 //!
 //! ```text
-//! open(since) -> checkpoint + tail, cursor at v7
+//! open(since) -> checkpoint + changes, cursor at v7
 //! publish v8, publish v9
-//! advance(v7) -> one delta v7..v9, cursor at v9
+//! advance(v7) -> changes v7..v9, cursor at v9
 //! ```
-//!
-//! Streams hold only weak references to tables and chunks, so a stalled one pins no memory beyond
-//! the limits here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -43,11 +35,13 @@ const CHECKPOINT_DIVISOR: u64 = 8;
 /// A batch of up to this many bytes is copied into a single write.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
 
+/// A published table.
 #[derive(Default)]
 struct Version {
     table: Table,
-    /// The bytes of all objects that have changed up to this version. It identifies the version.
-    churn: u64,
+    /// The total bytes of all changes up to this version, like an offset in a log. It identifies
+    /// the version, and measures lag: if the current offset is 1500, a stream at 1200 lags by 300.
+    offset: u64,
 }
 
 /// A stream's position: the version that its node has.
@@ -59,7 +53,9 @@ pub struct Delivery {
     pub cursor: Cursor,
     /// The compressed size in bytes.
     pub size: usize,
+    /// The compressed parts of the batch that are not sent yet.
     chunks: VecDeque<Weak<Bytes>>,
+    /// The frame that ends the batch. It is `None` once it is sent.
     commit: Option<Bytes>,
 }
 
@@ -75,16 +71,23 @@ impl Delivery {
         while let Some(chunk) = self.chunks.front() {
             let chunk = chunk.upgrade()?;
             self.chunks.pop_front();
+            // A large batch is sent chunk by chunk without copying. A small one is joined.
             if self.size > SMALL_BATCH_BYTES {
                 return Some(Bytes::clone(&chunk));
             }
             joined.extend_from_slice(&chunk);
         }
-        joined.extend_from_slice(&self.commit.take()?);
+        let commit = self.commit.take()?;
+        joined.extend_from_slice(&commit);
         Some(joined.into())
     }
 }
 
+/// Owns all versions and chunks. Streams hold only weak references to them, so a weak count shows
+/// whether a stream still needs one, and a stalled stream cannot keep one from being freed.
+///
+/// `open` and `advance` encode chunks on demand, and cache them for other streams. `publish` moves
+/// the chunks that a change has invalidated to `outdated`, and `trim` frees them from there.
 #[derive(Default)]
 pub struct Publisher {
     /// The store's revision. It can advance while the table stays the same.
@@ -92,14 +95,13 @@ pub struct Publisher {
     current: Arc<Version>,
     /// The versions that lagging streams are at, oldest first.
     earlier: Vec<Arc<Version>>,
-    /// The checkpoint, with the churn of its table.
+    /// The checkpoint, with the offset of its table.
     checkpoint: Option<(u64, Checkpoint)>,
     /// The changes from the checkpoint to the current table, as whole objects.
     tail: Option<Vec<Chunk>>,
-    /// The encoded deltas that lead to the current table, by the churn of the version that they
-    /// start from.
+    /// The changes from an earlier version to the current table, by that version's offset.
     deltas: BTreeMap<u64, Vec<Chunk>>,
-    /// Chunks that no new batch uses, oldest first.
+    /// Chunks that no new batch uses, but that a stream may still be sending. The oldest is first.
     outdated: Vec<Chunk>,
 }
 
@@ -109,27 +111,37 @@ impl Publisher {
         self.revision = table.revision;
         let size = |json: Option<&[u8]>| json.map_or(0, |json| json.len() as u64);
         let changes = table.changes_since(&self.current.table);
-        let changed: u64 = changes
-            .map(|(_, (_, old, new))| size(old).max(size(new)))
+        let changed_bytes: u64 = changes
+            .map(|(_kind, (_key, old, new))| size(old).max(size(new)))
             .sum();
-        if changed == 0 {
+        if changed_bytes == 0 {
             return false;
         }
-        let churn = self.current.churn + changed;
-        let tolerated = table.bytes() as u64 / CHECKPOINT_DIVISOR;
-        if let Some((_, checkpoint)) = self
-            .checkpoint
-            .take_if(|(checkpoint_churn, _)| churn - *checkpoint_churn > tolerated)
-        {
-            self.outdated.extend(checkpoint.chunks().cloned());
+        let offset = self.current.offset + changed_bytes;
+        self.drop_checkpoint_if_old(offset, &table);
+        // The cached deltas and the tail end at the table that is being replaced.
+        for delta in std::mem::take(&mut self.deltas).into_values() {
+            self.outdated.extend(delta);
         }
-        let deltas = std::mem::take(&mut self.deltas).into_values();
-        self.outdated
-            .extend(deltas.chain(self.tail.take()).flatten());
-        let next = Arc::new(Version { table, churn });
-        self.earlier
-            .push(std::mem::replace(&mut self.current, next));
+        if let Some(tail) = self.tail.take() {
+            self.outdated.extend(tail);
+        }
+        let previous = std::mem::replace(&mut self.current, Arc::new(Version { table, offset }));
+        self.earlier.push(previous);
         true
+    }
+
+    /// Drops the checkpoint if its tail up to `table`, which is at `offset`, would be too long. The
+    /// next `open` builds a new one.
+    fn drop_checkpoint_if_old(&mut self, offset: u64, table: &Table) {
+        let Some((checkpoint_offset, checkpoint)) = &self.checkpoint else {
+            return;
+        };
+        let max_tail_bytes = table.bytes() as u64 / CHECKPOINT_DIVISOR;
+        if offset - *checkpoint_offset > max_tail_bytes {
+            self.outdated.extend(checkpoint.chunks().cloned());
+            self.checkpoint = None;
+        }
     }
 
     /// Returns the first batch of a stream, for a node that has every change up to the revision
@@ -137,10 +149,10 @@ impl Publisher {
     pub fn open(&mut self, since: u64) -> Delivery {
         // A node is ahead only if the datastore was rolled back.
         let since = if since > self.revision { 0 } else { since };
-        let Version { table, churn } = &*self.current;
+        let Version { table, offset } = &*self.current;
         let (_, checkpoint) = self
             .checkpoint
-            .get_or_insert_with(|| (*churn, Checkpoint::new(table)));
+            .get_or_insert_with(|| (*offset, Checkpoint::new(table)));
         // Send changed objects whole. The node may be at any revision between the checkpoint and
         // the current table, so there is no known old JSON to send a byte-level diff against.
         let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
@@ -153,52 +165,72 @@ impl Publisher {
         cursor.0.as_ptr() == Arc::as_ptr(&self.current)
     }
 
-    /// The latest state of each object that has changed since `cursor`. Returns `None` if the stream has to be opened again.
+    /// Returns the delta from `cursor` to the current table. Returns `None` if `trim` has freed the
+    /// cursor's version, in which case the stream has to be opened again.
     pub fn advance(&mut self, cursor: &Cursor) -> Option<Delivery> {
         let from = cursor.0.upgrade()?;
         let to = &self.current.table;
         // `Action::splice` encodes an update as a byte-level diff.
         let encode = || encode_changes(&from.table, to, Action::splice);
-        self.deltas.entry(from.churn).or_insert_with(encode);
-        Some(self.delivery(&self.deltas[&from.churn], COMMIT_UPDATE))
+        self.deltas.entry(from.offset).or_insert_with(encode);
+        Some(self.delivery(&self.deltas[&from.offset], COMMIT_UPDATE))
     }
 
     /// Frees the tables and chunks that no stream needs. If the remaining ones exceed a limit, the
     /// oldest are freed too.
     pub fn trim(&mut self) {
-        let churn = self.current.churn;
-        self.earlier.retain(|version| {
-            Arc::weak_count(version) > 0 && churn - version.churn <= MAX_LAG_BYTES
-        });
-        self.earlier
-            .drain(..self.earlier.len().saturating_sub(MAX_VERSIONS));
-        // Keep only the delta from the previous version, which other streams probably need too.
-        let previous = self.earlier.last().map_or(churn, |version| version.churn);
-        let recent = self.deltas.split_off(&previous);
-        let older = std::mem::replace(&mut self.deltas, recent);
-        self.outdated.extend(older.into_values().flatten());
-        self.outdated.retain(|chunk| Arc::weak_count(chunk) > 0);
-
-        let used: usize = self.outdated.iter().map(|chunk| chunk.len()).sum();
-        let mut excess = used.saturating_sub(MAX_OUTDATED_BYTES + self.current.table.bytes());
-        self.outdated.retain(|chunk| {
-            let is_kept = excess == 0;
-            excess = excess.saturating_sub(chunk.len());
-            is_kept
-        });
+        self.trim_versions();
+        self.trim_deltas();
+        self.trim_outdated();
     }
 
-    fn delivery(&self, chunks: &[Chunk], commit: u8) -> Delivery {
+    /// Keeps the versions that a cursor points to, within the limits on lag and on their number.
+    fn trim_versions(&mut self) {
+        let current_offset = self.current.offset;
+        self.earlier.retain(|version| {
+            let has_cursor = Arc::weak_count(version) > 0;
+            has_cursor && current_offset - version.offset <= MAX_LAG_BYTES
+        });
+        let surplus = self.earlier.len().saturating_sub(MAX_VERSIONS);
+        self.earlier.drain(..surplus);
+    }
+
+    /// Keeps the delta from the newest earlier version, which other streams probably need too. The
+    /// deltas from older versions become outdated.
+    fn trim_deltas(&mut self) {
+        let oldest_kept = self.earlier.last().unwrap_or(&self.current).offset;
+        let kept = self.deltas.split_off(&oldest_kept);
+        let older = std::mem::replace(&mut self.deltas, kept);
+        self.outdated.extend(older.into_values().flatten());
+    }
+
+    /// Frees the outdated chunks that no stream is sending. If the rest exceeds the limit, the
+    /// oldest are freed too, and their streams cannot finish their batch.
+    fn trim_outdated(&mut self) {
+        self.outdated.retain(|chunk| Arc::weak_count(chunk) > 0);
+        let limit = MAX_OUTDATED_BYTES + self.current.table.bytes();
+        let mut used: usize = self.outdated.iter().map(|chunk| chunk.len()).sum();
+        let mut surplus = 0;
+        while used > limit {
+            used -= self.outdated[surplus].len();
+            surplus += 1;
+        }
+        self.outdated.drain(..surplus);
+    }
+
+    fn delivery(&self, chunks: &[Chunk], commit_type: u8) -> Delivery {
         let checksum = self.current.table.checksum();
         Delivery {
             cursor: Cursor(Arc::downgrade(&self.current)),
             size: chunks.iter().map(|chunk| chunk.len()).sum(),
             chunks: chunks.iter().map(Arc::downgrade).collect(),
-            commit: Some(frame::commit(commit, self.revision, checksum)),
+            commit: Some(frame::commit(commit_type, self.revision, checksum)),
         }
     }
 }
 
+/// Encodes the difference between two tables. `update` gets the old and the new JSON of a modified
+/// object, and chooses how the modification is sent.
 fn encode_changes<'a>(
     from: &'a Table,
     to: &'a Table,

@@ -31,6 +31,9 @@ impl PartialEq for Record {
     }
 }
 
+/// The revision of every record on a node.
+const NO_REVISION: u64 = 0;
+
 /// A key, with its old and its new JSON.
 type Difference<'a> = (&'a str, Option<&'a [u8]>, Option<&'a [u8]>);
 
@@ -63,6 +66,7 @@ impl Section {
         if self.records.get(key).is_some_and(|old| *old.json == *json) {
             return;
         }
+        // The hash is the first 16 bytes of the SHA-256 digest.
         let record = Record {
             revision,
             json: json.into(),
@@ -102,7 +106,7 @@ impl Section {
     /// splice, which replaces the middle of an object's JSON, does not fit the old object.
     fn apply(&mut self, key: &str, action: Action<'_>, previous: &Self) -> Option<()> {
         match action {
-            Action::Put(json) => self.put(key, 0, json),
+            Action::Put(json) => self.put(key, NO_REVISION, json),
             Action::Remove => self.remove(key),
             // A batch that replaces the table starts from an empty one. `Keep` copies an object
             // over.
@@ -118,7 +122,7 @@ impl Section {
             } => {
                 let (start, rest) = previous.records.get(key)?.json.split_at_checked(prefix)?;
                 let end = &rest[rest.len().checked_sub(suffix)?..];
-                self.put(key, 0, &[start, middle, end].concat());
+                self.put(key, NO_REVISION, &[start, middle, end].concat());
             }
         }
         Some(())
