@@ -23,14 +23,16 @@ impl Backoff {
         }
     }
 
-    /// Shortens each delay by a random part of up to half, so that clients that failed together do not retry together.
+    /// Shortens each delay by a random part of up to half, so that clients that failed together do
+    /// not retry together.
     #[must_use]
     pub const fn jittered(mut self) -> Self {
         self.is_jittered = true;
         self
     }
 
-    /// The delay after `failures` consecutive failures: `first` for one (or none), twice that for two, and so on.
+    /// The delay after `failures` consecutive failures: `first` for one (or none), twice that for
+    /// two, and so on.
     pub fn delay(&self, failures: u32) -> Duration {
         let factor = 2_u128.saturating_pow(failures.saturating_sub(1));
         let nanos = self.first.as_nanos().saturating_mul(factor);
@@ -64,7 +66,7 @@ mod tests {
     #[test]
     fn delays_double_up_to_the_maximum_until_a_reset() {
         let mut backoff = Backoff::new(SECOND, SECOND * 5);
-        let delays = [(); 5].map(|()| backoff.next_delay().as_secs());
+        let delays: Vec<u64> = (0..5).map(|_| backoff.next_delay().as_secs()).collect();
         assert_eq!(delays, [1, 2, 4, 5, 5]);
         backoff.reset();
         assert_eq!(backoff.next_delay(), SECOND);
@@ -74,6 +76,7 @@ mod tests {
     fn extreme_values_do_not_overflow() {
         for (first, max, failures, expected) in [
             (SECOND, SECOND * 5, 0, SECOND),
+            // The maximum wins even over the first delay.
             (SECOND * 5, SECOND, 1, SECOND),
             (SECOND, Duration::MAX, u32::MAX, Duration::MAX),
             (Duration::ZERO, SECOND, u32::MAX, Duration::ZERO),
@@ -84,8 +87,10 @@ mod tests {
 
     #[test]
     fn jitter_stays_between_half_and_the_whole_delay() {
+        // A simulated host draws its random numbers from a fixed seed.
         let _entered = crate::simulation::Host::new(1).enter();
         let backoff = Backoff::new(SECOND, SECOND * 8).jittered();
+        // After 9 failures, the delay has reached its maximum of 8 s.
         let seconds: BTreeSet<_> = (0..200).map(|_| backoff.delay(9).as_secs()).collect();
         assert_eq!(seconds, BTreeSet::from([4, 5, 6, 7]));
     }

@@ -122,6 +122,7 @@ mod tests {
     #[test]
     fn the_machine_clock_is_used_unless_it_is_far_from_the_expected_time() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        // The columns are the machine's clock, the time set with `expect`, and the result.
         for (machine, expected, used) in [
             (5, None, 5),
             (1060, Some(1000), 1060),

@@ -52,6 +52,7 @@ impl<K: Ord + Clone> FairSemaphore<K> {
             queue.push_back(grant);
             granted
         };
+        // The wait cannot fail, because a sender leaves the queue only to send a permit.
         granted.await.unwrap_or(FairPermit(None))
     }
 }

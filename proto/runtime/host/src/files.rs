@@ -97,7 +97,7 @@ impl Replacement {
         let mut path = default_temporary_path(&target);
         let file = match options.open(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                remove_abandoned(&target.with_file_name("."));
+                remove_abandoned(&directory_of(&target));
                 path.set_file_name(format!("{PREFIX}{}{SUFFIX}", random::uuid()));
                 options.open(&path)
             }
@@ -117,7 +117,7 @@ impl Replacement {
 
     /// Flushes the content, renames it into place, and flushes the directory.
     pub fn commit(self) -> io::Result<()> {
-        let directory = self.target.with_file_name(".");
+        let directory = directory_of(&self.target);
         self.commit_content()?;
         flush_directory(directory)
     }
@@ -163,6 +163,11 @@ impl Drop for Temporary {
             _ = fs::remove_file(path);
         }
     }
+}
+
+/// Unlike `Path::parent`, this returns `.` for a bare file name.
+fn directory_of(target: &Path) -> PathBuf {
+    target.with_file_name(".")
 }
 
 fn default_temporary_path(target: &Path) -> PathBuf {

@@ -27,9 +27,19 @@ static TOTAL_BYTES: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usiz
 pub const LARGEST_WRITE: usize = 160 << 20;
 const MAX_TURNS: usize = 64;
 
-/// The number of turns, and their semaphore.
-static TURNS: PerHost<Mutex<(usize, Arc<FairSemaphore<TurnHolder>>)>> =
-    PerHost::new(|| Mutex::new((0, Arc::new(FairSemaphore::new(0)))));
+struct Turns {
+    count: usize,
+    semaphore: Arc<FairSemaphore<TurnHolder>>,
+}
+
+impl Turns {
+    fn new(count: usize) -> Self {
+        let semaphore = Arc::new(FairSemaphore::new(count));
+        Self { count, semaphore }
+    }
+}
+
+static TURNS: PerHost<Mutex<Turns>> = PerHost::new(|| Mutex::new(Turns::new(0)));
 
 /// A component of the server, and the namespace that it is working for.
 type TurnHolder = (&'static str, String);
@@ -69,10 +79,10 @@ pub async fn large_object_turn(component: &'static str, namespace: &str) -> Turn
     let semaphore = {
         let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
         // Replace the semaphore if the budget has changed.
-        if turns.0 != count {
-            *turns = (count, Arc::new(FairSemaphore::new(count)));
+        if turns.count != count {
+            *turns = Turns::new(count);
         }
-        turns.1.clone()
+        turns.semaphore.clone()
     };
     semaphore.acquire(&(component, namespace.to_owned())).await
 }

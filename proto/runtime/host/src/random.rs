@@ -64,7 +64,8 @@ fn with_generator<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
     }
     let mut generator = rand::rng();
     if IS_INHERITED.get() {
-        IS_INHERITED.set(generator.reseed().is_err());
+        let is_reseeded = generator.reseed().is_ok();
+        IS_INHERITED.set(!is_reseeded);
     }
     // If the generator might repeat the parent's values, read from the kernel instead.
     if IS_INHERITED.get() || !*DETECTS_FORKS {

@@ -28,17 +28,22 @@ pub struct Permit<K: Ord + Clone> {
     pool: Pool<K>,
     holder: K,
     id: u64,
+    /// Cancelled when the permit is revoked.
     revoked: CancellationToken,
 }
 
+/// The state of a pool. Every change of usage goes through `resize`, which keeps `used`, `holders`
+/// and `by_size` consistent.
 struct Ledger<K> {
     total: Box<dyn Fn() -> usize + Send>,
     used: usize,
     next_id: u64,
     holders: BTreeMap<K, Holding>,
+    /// Each holder with its usage, sorted so that the largest holder is last.
     by_size: BTreeSet<(usize, K)>,
 }
 
+/// The usage of one holder.
 #[derive(Default)]
 struct Holding {
     size: usize,
@@ -92,14 +97,14 @@ impl<K: Ord + Clone> Pool<K> {
                 return Ok(permit);
             }
             let mut ledger = self.ledger();
-            let permits = ledger.holders.get(&holder).map(|holding| &holding.permits);
-            let oldest = permits.and_then(BTreeMap::first_key_value);
-            let (&id, (_, oldest)) = oldest
-                .filter(|_| !revoked.is_cancelled())
-                .ok_or(OverShare)?;
-            let oldest = oldest.clone();
-            ledger.resize(&holder, id, &oldest, |_| 0);
-            oldest.cancel();
+            // If the new permit's own token is cancelled, no retry can succeed.
+            if revoked.is_cancelled() {
+                return Err(OverShare);
+            }
+            let Some(oldest) = ledger.oldest_permit(&holder) else {
+                return Err(OverShare);
+            };
+            ledger.revoke(&holder, oldest);
         }
     }
 
@@ -179,7 +184,8 @@ impl<K: Ord + Clone> Permit<K> {
 
 impl<K: Ord + Clone> Drop for Permit<K> {
     fn drop(&mut self) {
-        self.shrink(usize::MAX);
+        let everything = usize::MAX;
+        self.shrink(everything);
     }
 }
 
@@ -188,23 +194,48 @@ impl<K: Ord + Clone> Ledger<K> {
         self.holders.get(holder).map_or(0, |holding| holding.size)
     }
 
+    fn oldest_permit(&self, holder: &K) -> Option<u64> {
+        self.holders.get(holder)?.permits.keys().next().copied()
+    }
+
+    fn newest_permit(&self, holder: &K) -> Option<u64> {
+        self.holders
+            .get(holder)?
+            .permits
+            .keys()
+            .next_back()
+            .copied()
+    }
+
+    /// Returns the amount of the holder's permit `id` to the pool, and cancels the permit's token.
+    fn revoke(&mut self, holder: &K, id: u64) {
+        let holding = self.holders.get(holder);
+        let Some((_size, token)) = holding.and_then(|holding| holding.permits.get(&id)) else {
+            return;
+        };
+        let token = token.clone();
+        self.resize(holder, id, &token, |_old_size| 0);
+        token.cancel();
+    }
+
+    /// Revokes the newest permit of the largest holder, repeatedly, until `amount` is free. Only a
+    /// holder that has more than `holder` would have after the request can lose a permit.
     fn make_space(&mut self, holder: &K, amount: usize) -> Result<(), OverShare> {
-        let wanted = self.held_by(holder).saturating_add(amount);
+        let size_after_request = self.held_by(holder).saturating_add(amount);
         let total = (self.total)();
         while amount > total.saturating_sub(self.used) {
-            let largest = self.by_size.last().filter(|(size, _)| *size > wanted);
-            let loser = largest.ok_or(OverShare)?.1.clone();
-            let permits = self.holders.get(&loser).map(|holding| &holding.permits);
-            let (&id, (_, revoked)) = permits
-                .and_then(BTreeMap::last_key_value)
-                .ok_or(OverShare)?;
-            let revoked = revoked.clone();
-            self.resize(&loser, id, &revoked, |_| 0);
-            revoked.cancel();
+            let largest_holder = match self.by_size.last() {
+                Some((size, largest)) if *size > size_after_request => largest.clone(),
+                _ => return Err(OverShare),
+            };
+            let newest = self.newest_permit(&largest_holder).ok_or(OverShare)?;
+            self.revoke(&largest_holder, newest);
         }
         Ok(())
     }
 
+    /// Sets the size of the permit `id` to `change(old size)`. A size of 0 removes the permit from
+    /// the ledger. `revoked` is the permit's token.
     fn resize(
         &mut self,
         holder: &K,
@@ -271,6 +302,7 @@ mod tests {
     fn any_sequence_stays_within_the_total_and_serves_a_small_holder() {
         let pool = Pool::new(1000);
         let mut permits = Vec::new();
+        // A linear congruential generator makes the sequence repeatable.
         let mut state = 1_u64;
         let mut random = |below: usize| {
             state = state
@@ -279,19 +311,26 @@ mod tests {
             usize::try_from(state >> 40).unwrap() % below
         };
         for _ in 0..5000 {
+            // Drop a permit, grow one, or take a new one for one of the holders 0 to 4.
             match random(4) {
                 0 if !permits.is_empty() => drop(permits.swap_remove(random(permits.len()))),
                 1 if !permits.is_empty() => {
                     let permit: &Permit<usize> = &permits[random(permits.len())];
                     let _ = permit.grow(random(300));
                 }
-                _ => permits.extend(pool.take(random(5), random(300))),
+                _ => {
+                    let (holder, amount) = (random(5), random(300));
+                    if let Ok(permit) = pool.take(holder, amount) {
+                        permits.push(permit);
+                    }
+                }
             }
             assert!(pool.used() <= 1000);
             assert_eq!(
                 pool.used(),
                 (0..5).map(|holder| pool.held_by(&holder)).sum()
             );
+            // Holder 9 has nothing. If the pool lacks room, one of the five others has over 100.
             assert!(pool.take(9, 100).is_ok());
         }
     }

@@ -105,6 +105,7 @@ mod tests {
             *count += 1;
             *count
         };
+        // Both hosts, and the thread without a host, each count up from `FIRST`.
         let [one, other] = [1, 1].map(Host::new);
         let counts = on_host(&one, || [count(), on_host(&other, count), count()]);
         assert_eq!(counts, [11, 11, 12]);

@@ -117,10 +117,13 @@ pub fn try_spawn_blocking<T: Send + 'static>(
 }
 
 async fn resume_if_panicked<T>(result: Result<T, JoinError>) -> T {
-    match result.map_err(JoinError::try_into_panic) {
-        Ok(value) => value,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+    let error = match result {
+        Ok(value) => return value,
+        Err(error) => error,
+    };
+    match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
         // The runtime is shutting down, and nobody needs the result any more.
-        Err(Err(_)) => std::future::pending().await,
+        Err(_) => std::future::pending().await,
     }
 }

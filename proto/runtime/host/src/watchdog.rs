@@ -3,9 +3,14 @@
 //!
 //! Tokio's poll hooks are unstable, so the watchdog takes samples instead: a timer on each thread's
 //! CPU clock raises SIGPROF every 10 ms. Time that a thread waits for a core is therefore not
-//! counted. Two samples belong to the same poll if they find the same task, and the task's
-//! cooperative budget has fallen in between. (Tokio refills that budget for each poll.)
-//! `tests/slow-polls` turns the reports into function names.
+//! counted.
+//!
+//! 1. `start` opens the report file and installs the signal handler, once for the process.
+//! 2. `watch_thread` starts the timer of each runtime thread, and `release_thread` deletes it.
+//! 3. The handler `on_timer` takes a `Sample` of the running task. `Poll` groups the consecutive
+//!    samples that fall into one poll, and says when that poll has taken too long.
+//! 4. `report` appends the stack's addresses to the file. `tests/slow-polls` turns them into
+//!    function names.
 #![allow(unsafe_code)]
 
 mod poll;
@@ -78,7 +83,7 @@ pub(crate) fn watch_thread() {
         return;
     }
     // Tokio's thread-local state allocates at its first use, which must not happen in the signal
-    // handler.
+    // handler. So take one sample here, and discard it.
     Sample::take(Duration::ZERO);
     let every = libc::itimerspec {
         it_interval: SAMPLE_PERIOD,
@@ -112,6 +117,7 @@ pub(crate) fn release_thread() {
     }
 }
 
+/// Handles SIGPROF on the sampled thread. It must not allocate or lock, and must restore `errno`.
 extern "C" fn on_timer(_signal: libc::c_int) {
     // SAFETY: the pointer is to this thread's `errno`, which the interrupted code may be about to read.
     let errno = unsafe { *libc::__errno_location() };
@@ -127,6 +133,7 @@ extern "C" fn on_timer(_signal: libc::c_int) {
 }
 
 fn cpu_time() -> Duration {
+    // The initial value does not matter, since `clock_gettime` overwrites it.
     let mut time = SAMPLE_PERIOD;
     // SAFETY: the pointer is to a local.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
@@ -138,6 +145,7 @@ fn cpu_time() -> Duration {
 /// executable, innermost first. It uses a single write, because several processes share the file.
 fn report(used: Duration) -> io::Result<()> {
     let mut frames = [0; MAX_STACK_FRAMES];
+    // The line is built on the stack. Each number needs at most 20 bytes with its separator.
     let mut line = Cursor::new([0_u8; 20 * (MAX_STACK_FRAMES + 2)]);
     write!(line, "{}", used.as_millis())?;
     let base = LOAD_ADDRESS.load(Ordering::Relaxed);
@@ -169,8 +177,8 @@ mod tests {
         }
     }
 
-    /// Imitates short polls that all fall between clock ticks, by blocking the signal. The sample
-    /// after them finds less budget than the sample before them, as if both were in one long poll.
+    /// Imitates short polls that all fall between clock ticks, by blocking the signal. Only
+    /// `end_poll` keeps the samples before and after them from counting as one long poll.
     async fn unsampled_polls() {
         let mask = |how| {
             // SAFETY: all zeros are a valid `sigset_t`, and the pointers are to that local.
@@ -180,6 +188,7 @@ mod tests {
                 libc::pthread_sigmask(how, &set, std::ptr::null_mut());
             }
         };
+        // Take the first sample.
         // SAFETY: the signal has a handler.
         unsafe { libc::raise(libc::SIGPROF) };
         mask(libc::SIG_BLOCK);
@@ -187,6 +196,8 @@ mod tests {
             spin(5);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        // Within one poll, Tokio's cooperative budget only falls, which is how `Poll` recognizes a
+        // continued poll. Lower the budget, so that the second sample looks like a continuation.
         for _ in 0..10 {
             tokio::task::coop::consume_budget().await;
         }
@@ -199,6 +210,7 @@ mod tests {
         start(file.path()).unwrap();
         let reports = || std::fs::read_to_string(file.path()).unwrap();
         let runtime = crate::runtime("test", 1).unwrap();
+        // None of this may be reported: unsampled polls, many short polls, and blocking work.
         let harmless = runtime.spawn(async {
             unsampled_polls().await;
             for _ in 0..60 {
@@ -211,6 +223,7 @@ mod tests {
         runtime.block_on(harmless).unwrap();
         assert_eq!(reports(), "");
         let path = file.path().to_owned();
+        // This task never yields, and spins until it has been reported.
         let slow = runtime.spawn(async move {
             let limit = cpu_time() + Duration::from_secs(10);
             while std::fs::metadata(&path).unwrap().len() == 0 && cpu_time() < limit {
@@ -218,6 +231,7 @@ mod tests {
             }
         });
         runtime.block_on(slow).unwrap();
+        // The report has a duration and several stack frames.
         assert!(reports().split(' ').count() > 5, "{}", reports());
     }
 }

@@ -32,7 +32,9 @@ fn begin(path: &Path, text: &str) -> Replacement {
 #[test]
 fn content_and_mode_are_replaced_even_if_the_file_name_is_very_long() {
     let (_directory, path) = existing_file();
-    for path in [path.with_file_name("\u{1f600}".repeat(63)), path] {
+    // This name has 252 bytes, which is close to the limit of 255.
+    let long_path = path.with_file_name("\u{1f600}".repeat(63));
+    for path in [long_path, path] {
         replace(&path, "new", 0o600).unwrap();
         assert_eq!(read(&path), "new");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);

@@ -4,6 +4,13 @@
 //! Tokio gives each poll a fresh cooperative budget, which only falls during the poll. Blocking
 //! work has an unlimited budget, and is not sampled. Each sample consumes one unit of the budget,
 //! so if the budget has not fallen since the last sample, a new poll has begun.
+//!
+//! ```text
+//! CPU time   budget found   conclusion
+//! 10 ms      128            a poll has begun; the sample leaves 127
+//! 20 ms      127            the same poll, which has used at least 10 ms
+//! 30 ms      128            the budget was refilled, so this is a new poll
+//! ```
 
 use std::task::{self, Context, Waker};
 use std::time::Duration;
@@ -40,8 +47,16 @@ fn remaining_budget() -> Option<u8> {
     if !has_budget_remaining() {
         return Some(0);
     }
+    // This guard takes the first unit, and resets the budget to its earlier value when dropped.
+    // With a budget of N, attempt number N below is therefore the first that fails.
     let _restores_on_drop = poll_proceed(&mut Context::from_waker(Waker::noop()));
-    (1..=u8::MAX).find(|_| !consume_budget())
+    for attempt in 1..=u8::MAX {
+        let had_budget = consume_budget();
+        if !had_budget {
+            return Some(attempt);
+        }
+    }
+    None
 }
 
 /// Consumes one unit of budget, and returns whether there was one. The budget is checked first,
@@ -57,6 +72,7 @@ fn consume_budget() -> bool {
     has_budget
 }
 
+/// One poll of a task, as far as the samples have seen it.
 #[derive(Clone, Copy)]
 pub(super) struct Poll {
     /// The thread's CPU time at the poll's first sample.
@@ -69,7 +85,8 @@ impl Poll {
     /// Returns the poll that `sample` was taken in: either `previous`, continued, or a new one.
     pub fn continue_or_begin(previous: Option<Self>, sample: Sample) -> Self {
         let is_same = |poll: &Self| {
-            poll.last.task == sample.task && sample.budget <= poll.last.budget.saturating_sub(1)
+            let budget_after_last_sample = poll.last.budget.saturating_sub(1);
+            poll.last.task == sample.task && sample.budget <= budget_after_last_sample
         };
         match previous.filter(is_same) {
             Some(poll) => Self {
