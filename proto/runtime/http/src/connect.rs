@@ -72,15 +72,22 @@ pub async fn proxy_or_direct<T, E>(
     let mut direct = pin!(direct);
     let proxy_result = match tokio::time::timeout(PROXY_HEAD_START, &mut proxied).await {
         Ok(result) => result,
-        Err(_) => match select(&mut proxied, &mut direct).await {
+        // The proxy is slow, so both routes now race.
+        Err(_elapsed) => match select(&mut proxied, &mut direct).await {
+            // The proxy finished first.
             Either::Left((result, _)) => result,
             Either::Right((Ok(value), _)) => return Ok((Route::Direct, value)),
+            // The direct route failed first, so the proxy's result is final.
             Either::Right((Err(_), proxied)) => return Ok((Route::Proxy, proxied.await?)),
         },
     };
     match proxy_result {
         Ok(value) => Ok((Route::Proxy, value)),
-        Err(error) => Ok((Route::Direct, direct.await.or(Err(error))?)),
+        // The proxy failed, so start the direct route, or keep waiting for it.
+        Err(proxy_error) => match direct.await {
+            Ok(value) => Ok((Route::Direct, value)),
+            Err(_) => Err(proxy_error),
+        },
     }
 }
 
@@ -109,6 +116,7 @@ pub async fn connect_directly(authority: &str) -> io::Result<Box<dyn Stream>> {
     }
 }
 
+/// Connects to `target` through `proxy`, with an HTTP `CONNECT` request.
 async fn tunnel(proxy: &Url, target: &Uri) -> io::Result<Box<dyn Stream>> {
     let failed = |why: &str| {
         io::Error::other(format!(
@@ -116,6 +124,7 @@ async fn tunnel(proxy: &Url, target: &Uri) -> io::Result<Box<dyn Stream>> {
             proxy.host_str().unwrap_or_default()
         ))
     };
+    // The matcher is only used to split the proxy's URL into its address and its login.
     let proxy = Matcher::builder()
         .all(proxy.to_string())
         .build_lossy()

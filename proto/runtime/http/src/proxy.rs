@@ -53,10 +53,15 @@ impl Proxies {
         });
         // ALL_PROXY is only used, and so only checked, if HTTP_PROXY or HTTPS_PROXY is unset.
         let fallback = all.as_ref().filter(|_| http.is_none() || https.is_none());
-        let given = VARIABLES
+        let [http_name, https_name, all_name, _] = VARIABLES;
+        let given = [
+            (http_name, http.as_ref()),
+            (https_name, https.as_ref()),
+            (all_name, fallback),
+        ];
+        let unusable = given
             .into_iter()
-            .zip([http.as_ref(), https.as_ref(), fallback]);
-        let unusable = given.filter(|(_, text)| text.is_some_and(|text| !is_supported(text)));
+            .filter(|(_, text)| text.is_some_and(|text| !is_supported(text)));
         Self {
             unusable: unusable.map(|(name, _)| name).collect(),
             http: http

@@ -30,10 +30,13 @@ pub(crate) async fn follow(request: RequestBuilder) -> reqwest::Result<Response>
     let mut request = request?;
     for _ in 0..MAX_REDIRECTS {
         let is_safe = matches!(*request.method(), Method::GET | Method::HEAD);
+        // Keep a copy for the next hop. It still has the URL at which this chain of redirects
+        // starts. A request that cannot be repeated is sent once, after the loop.
         let Some(mut next) = request.try_clone().filter(|_| is_safe) else {
             break;
         };
         let response = client.execute(request).await?;
+        // reqwest follows ordinary redirects itself. Continue only if `policy` has stopped it.
         let target = location(&response)
             .filter(|target| restores_credentials(next.url(), response.url(), target));
         let Some(target) = target else {
@@ -47,6 +50,7 @@ pub(crate) async fn follow(request: RequestBuilder) -> reqwest::Result<Response>
     client.execute(request).await
 }
 
+/// Returns the target of a redirect, or `None` for any other response.
 fn location(response: &Response) -> Option<Url> {
     if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
         return None;

@@ -74,12 +74,13 @@ pub async fn send(request: impl Fn() -> RequestBuilder) -> reqwest::Result<Respo
     let mut retry = Retry::new();
     loop {
         let result = crate::redirect::follow(request()).await;
-        let delay = match &result {
+        let requested_delay = match &result {
             Ok(response) if is_transient(response.status()) => retry_after(response.headers()),
+            // A broken connection is retried too, and has no `Retry-After`.
             Err(error) if error.is_request() && !error.is_connect() && !error.is_timeout() => None,
             _ => return result,
         };
-        if !retry.wait(delay).await {
+        if !retry.wait(requested_delay).await {
             return result;
         }
     }

@@ -19,8 +19,11 @@ use x509_parser::prelude::{
     FromDer as _, GeneralName, ParsedExtension, X509Certificate, X509Version,
 };
 
+/// Bounds the search for a chain, since the server chooses the intermediates.
 const MAX_SIGNATURE_CHECKS: u32 = 16;
 
+/// Checks, in this order, that the leaf is usable, that it is a root or has a chain to one, and
+/// that one of its subject alternative names matches `name`.
 pub(super) fn verify(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -30,7 +33,8 @@ pub(super) fn verify(
 ) -> Result<(), CertificateError> {
     let parsed = parse(leaf)?;
     check_usable(&parsed, now)?;
-    if !roots.iter().any(|root| root.as_ref() == leaf.as_ref()) {
+    let is_leaf_a_root = roots.iter().any(|root| root.as_ref() == leaf.as_ref());
+    if !is_leaf_a_root {
         let roots: Vec<_> = roots.iter().flat_map(parse).collect();
         let intermediates: Vec<_> = intermediates.iter().flat_map(parse).collect();
         let issuers = Issuers {
@@ -62,11 +66,13 @@ struct Issuers<'a> {
 impl Issuers<'_> {
     /// Whether a valid chain leads from `child` to a root. `depth` counts the intermediates from
     /// the leaf up to and including `child`. `budget` is the number of signature checks that
-    /// remain.
+    /// remain. The search is depth-first, and tries roots before intermediates.
     fn has_chain_to_root(&self, child: &X509Certificate<'_>, depth: u32, budget: &mut u32) -> bool {
         let roots = self.roots.iter().map(|root| (root, true));
         let intermediates = self.intermediates.iter().map(|issuer| (issuer, false));
         for (issuer, is_root) in roots.chain(intermediates) {
+            // Comparing the signed contents (`tbs_certificate`) keeps a self-signed certificate
+            // from being its own issuer.
             let is_candidate = issuer.subject().as_raw() == child.issuer().as_raw()
                 && issuer.tbs_certificate.as_ref() != child.tbs_certificate.as_ref()
                 && may_issue(issuer, is_root, depth)
@@ -77,13 +83,13 @@ impl Issuers<'_> {
             *budget -= 1;
             let algorithms = super::provider().signature_verification_algorithms.all;
             let key = SubjectPublicKeyInfoDer::from(issuer.public_key().raw);
-            if is_signed_by(
+            let has_signed_child = is_signed_by(
                 &key,
                 algorithms,
                 child.tbs_certificate.as_ref(),
                 &child.signature_value.data,
-            ) && (is_root || self.has_chain_to_root(issuer, depth + 1, budget))
-            {
+            );
+            if has_signed_child && (is_root || self.has_chain_to_root(issuer, depth + 1, budget)) {
                 return true;
             }
         }
@@ -97,7 +103,9 @@ pub(super) fn is_ca(der: &CertificateDer<'_>) -> bool {
         .is_ok_and(|certificate| certificate.version() != X509Version::V3 || certificate.is_ca())
 }
 
+/// Whether `issuer` may sign certificates, with `depth` intermediates between it and the leaf.
 fn may_issue(issuer: &X509Certificate<'_>, is_root: bool, depth: u32) -> bool {
+    // A certificate older than version 3 has no extensions, and is a CA only if it is a root.
     let mut is_ca = is_root && issuer.version() != X509Version::V3;
     for extension in issuer.extensions() {
         match extension.parsed_extension() {
@@ -136,6 +144,7 @@ fn check_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), 
                 return Err(CertificateError::InvalidPurpose);
             }
             ParsedExtension::ParseError { .. } => return Err(CertificateError::BadEncoding),
+            // These extensions are known, and so may be critical.
             ParsedExtension::BasicConstraints(_)
             | ParsedExtension::CertificatePolicies(_)
             | ParsedExtension::CRLDistributionPoints(_)
@@ -162,6 +171,7 @@ fn name_matches(presented: &GeneralName<'_>, name: &ServerName<'_>) -> bool {
         (GeneralName::DNSName(pattern), ServerName::DnsName(host)) => {
             let host: &str = host.as_ref();
             let host = host.strip_suffix('.').unwrap_or(host);
+            // A wildcard stands for exactly one label: `*.test` matches `a.test`, not `a.b.test`.
             match (pattern.strip_prefix("*."), host.split_once('.')) {
                 (Some(domain), Some((_, parent))) => domain.eq_ignore_ascii_case(parent),
                 _ => pattern.eq_ignore_ascii_case(host),

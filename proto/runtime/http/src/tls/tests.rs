@@ -17,11 +17,11 @@ const NOT_A_CA: &str = "-addext basicConstraints=CA:FALSE";
 ///
 /// Each entry of `chain` has the options of `openssl req -x509` for one certificate. Each
 /// certificate is signed by the previous one. Without `basicConstraints`, openssl marks a
-/// certificate as a CA.
+/// certificate as a CA. So `["", SAN]` is a root CA, and a server certificate for `host.test`.
 ///
-/// The client trusts the first certificate. If `trusted` is set, the client instead trusts an
+/// The client trusts the first certificate. If `impostor` is set, the client instead trusts an
 /// unrelated certificate with the same subject, which is created with those options.
-fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Result<(), String> {
+fn handshake(chain: &[&str], server_options: &str, impostor: Option<&str>) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
     for (index, options) in chain.iter().enumerate() {
@@ -35,14 +35,16 @@ fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Res
         );
     }
     let last = chain.len() - 1;
-    let intermediates: Vec<u8> = (0..last.max(1))
+    // The server also sends all earlier certificates. A lone certificate is its own chain.
+    let chain_length = last.max(1);
+    let intermediates: Vec<u8> = (0..chain_length)
         .flat_map(|index| read(&format!("{index}.crt")))
         .collect();
     std::fs::write(dir.path().join("chain"), intermediates).unwrap();
-    if let Some(options) = trusted {
+    if let Some(options) = impostor {
         issue(dir.path(), "other", &format!("-subj /CN=0 {options}"));
     }
-    let roots = Roots::Only(read(if trusted.is_some() {
+    let roots = Roots::Only(read(if impostor.is_some() {
         "other.crt"
     } else {
         "0.crt"
@@ -62,6 +64,7 @@ fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Res
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+    // The server prints the address that it listens on.
     let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
     let address = lines.find_map(|line| Some(line.ok()?.strip_prefix("ACCEPT ")?.to_owned()));
     let mut client =
@@ -99,15 +102,19 @@ fn issue(dir: &Path, name: &str, options: &str) {
 fn chains_that_are_valid_in_golang_are_accepted() {
     let leaf = &format!("{SAN} {NOT_A_CA}");
     for (chain, server_options) in [
+        // Each row has the chain, root first, and the options of `openssl s_server`.
+        // A self-signed server, a root with a leaf, and a chain whose leaf is marked as a CA.
         (&[SAN][..], ""),
         (&["", leaf], ""),
         (&["", "", SAN], "-tls1_2"),
+        // Less common keys and hashes.
         (&["-newkey ed25519", SAN], ""),
         (&[P521, leaf], ""),
         (&[P521, &format!("{SAN} -sha384")], ""),
         (&["", &format!("{leaf} -sha512")], ""),
         (&[&format!("{SAN} {P521}")], ""),
         (&[&format!("{SAN} {P521}")], "-tls1_2"),
+        // A wildcard directly below a top-level domain, in upper case.
         (&["", "-addext subjectAltName=DNS:*.TEST"], ""),
         (
             &[
@@ -124,6 +131,7 @@ fn chains_that_are_valid_in_golang_are_accepted() {
             ],
             "-tls1_2",
         ),
+        // The root's name constraint permits `host.test`.
         (&["-addext nameConstraints=permitted;DNS:test", leaf], ""),
     ] {
         assert_eq!(
@@ -136,9 +144,11 @@ fn chains_that_are_valid_in_golang_are_accepted() {
 
 #[test]
 fn chains_that_are_invalid_in_golang_are_refused() {
-    for (chain, trusted, expected) in [
+    for (chain, impostor, expected) in [
+        // The client trusts a certificate with the same subject, but another key.
         (&[SAN][..], Some(SAN), "UnknownIssuer"),
         (&["", SAN], Some(""), "UnknownIssuer"),
+        // The name is wrong, the wildcards do not match, or the name is only in the subject.
         (
             &["-addext subjectAltName=DNS:other.test"],
             None,
@@ -150,6 +160,7 @@ fn chains_that_are_invalid_in_golang_are_refused() {
             "NotValidForName",
         ),
         (&["-subj /CN=host.test"], None, "NotValidForName"),
+        // An issuer is not a CA.
         (&["", NOT_A_CA, SAN], None, "UnknownIssuer"),
         (&[NOT_A_CA, SAN], None, "UnknownIssuer"),
         (
@@ -157,6 +168,7 @@ fn chains_that_are_invalid_in_golang_are_refused() {
             None,
             "UnknownIssuer",
         ),
+        // An issuer's key usage, path length, name constraint or purpose forbids the leaf.
         (
             &["", "-addext keyUsage=digitalSignature", SAN],
             None,
@@ -177,6 +189,7 @@ fn chains_that_are_invalid_in_golang_are_refused() {
             None,
             "UnknownIssuer",
         ),
+        // The leaf is only for clients, or has an unknown critical extension.
         (
             &[&format!("{SAN} -addext extendedKeyUsage=clientAuth")],
             None,
@@ -188,7 +201,7 @@ fn chains_that_are_invalid_in_golang_are_refused() {
             "UnhandledCriticalExtension",
         ),
     ] {
-        let error = handshake(chain, "", trusted).expect_err(&format!("{chain:?}"));
+        let error = handshake(chain, "", impostor).expect_err(&format!("{chain:?}"));
         assert!(error.contains(expected), "{chain:?}: {error}");
     }
 }
@@ -216,5 +229,6 @@ fn a_trusted_leaf_expires_and_bundles_are_read_leniently() {
             .verify_server_cert(&found[0], &[], &"host.test".try_into().unwrap(), &[], then)
             .is_ok()
     };
+    // `issue` makes certificates that are valid for two days.
     assert!(is_valid_in(1) && !is_valid_in(3));
 }

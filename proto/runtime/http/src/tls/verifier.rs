@@ -79,7 +79,7 @@ impl CertPool {
             )?;
             verify_server_name(&parsed, name)
         });
-        let Err(error) = strict else {
+        let Err(webpki_error) = strict else {
             return Ok(());
         };
         match chain::verify(leaf, intermediates, &self.certificates, name, now) {
@@ -87,12 +87,15 @@ impl CertPool {
             // Both have refused the chain. But webpki's reason is one that the fallback may allow,
             // such as a CA certificate used as a leaf. That reason would mislead, so report the
             // fallback's error.
-            Err(reason)
-                if matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) =>
+            Err(fallback_error)
+                if matches!(
+                    webpki_error,
+                    Error::InvalidCertificate(CertificateError::Other(_))
+                ) =>
             {
-                Err(reason.into())
+                Err(fallback_error.into())
             }
-            Err(_) => Err(error),
+            Err(_) => Err(webpki_error),
         }
     }
 }

@@ -3,6 +3,13 @@
 //!
 //! The padding check is not constant-time. These suites are therefore only for probes, which do not
 //! verify the server. They must never be offered on a connection that authenticates the server.
+//!
+//! A record has the following layout. Everything after the IV is encrypted. The padding fills the
+//! last block, and each of its bytes is the padding's length minus one.
+//!
+//! ```text
+//! random IV (16 bytes) | content | HMAC-SHA1 (20 bytes) | padding (1 byte or more)
+//! ```
 
 use std::marker::PhantomData;
 use std::sync::LazyLock;
@@ -126,7 +133,8 @@ impl<C: Aes> Keys<C> {
     }
 }
 
-/// The block before `start`, and the block that begins there.
+/// The block before `start`, and the block that begins there. CBC XORs each plaintext block with
+/// the ciphertext block before it, or with the IV for the first block.
 fn blocks_at(record: &mut [u8], start: usize) -> (&Block, &mut Block) {
     let (blocks, _) = Block::slice_as_chunks_mut(&mut record[start - BLOCK_LEN..]);
     let (previous, rest) = blocks.split_at_mut(1);
@@ -144,6 +152,7 @@ impl<C: Aes> MessageEncrypter for Keys<C> {
         sequence: u64,
     ) -> Result<OutboundOpaqueMessage, Error> {
         let content = message.payload.to_vec();
+        // The MAC covers the same header fields as the associated data of an AEAD cipher.
         let header = make_tls12_aad(sequence, message.typ, message.version, content.len());
         let tag = hmac::sign(&self.mac, &[&header[..], &content].concat());
         let mut record = [
@@ -179,23 +188,35 @@ impl<C: Aes> MessageDecrypter for Keys<C> {
         sequence: u64,
     ) -> Result<InboundPlainMessage<'a>, Error> {
         let record = &mut message.payload[..];
+        // The shortest record has one block for the IV, and two for the MAC and the padding.
         if record.len() < 3 * BLOCK_LEN || !record.len().is_multiple_of(BLOCK_LEN) {
             return Err(Error::DecryptError);
         }
+        // Decrypt in place from the last block, because each block needs its predecessor's
+        // ciphertext.
         for start in (BLOCK_LEN..record.len()).step_by(BLOCK_LEN).rev() {
             let (previous, block) = blocks_at(record, start);
             self.cipher.decrypt_block(block);
             xor(block, previous);
         }
         let padding = usize::from(record[record.len() - 1]) + 1;
-        let end = record.len().checked_sub(padding + MAC_LEN);
-        let end = end
+        let content_end = record.len().checked_sub(padding + MAC_LEN);
+        let content_end = content_end
             .filter(|end| *end >= BLOCK_LEN)
             .ok_or(Error::DecryptError)?;
-        let header = make_tls12_aad(sequence, message.typ, message.version, end - BLOCK_LEN);
-        let signed = [&header[..], &record[BLOCK_LEN..end]].concat();
-        hmac::verify(&self.mac, &signed, &record[end..end + MAC_LEN])
-            .map_err(|_| Error::DecryptError)?;
-        Ok(message.into_plain_message_range(BLOCK_LEN..end))
+        let header = make_tls12_aad(
+            sequence,
+            message.typ,
+            message.version,
+            content_end - BLOCK_LEN,
+        );
+        let signed = [&header[..], &record[BLOCK_LEN..content_end]].concat();
+        hmac::verify(
+            &self.mac,
+            &signed,
+            &record[content_end..content_end + MAC_LEN],
+        )
+        .map_err(|_| Error::DecryptError)?;
+        Ok(message.into_plain_message_range(BLOCK_LEN..content_end))
     }
 }
