@@ -49,8 +49,10 @@ impl Failure {
         };
         let error: &(dyn Error + 'static) = &**error;
         std::iter::successors(Some(error), |&error| error.source()).any(|cause| {
-            cause.downcast_ref().is_some_and(Self::is_panic)
-                || cause.downcast_ref().is_some_and(JoinError::is_panic)
+            cause.downcast_ref::<Self>().is_some_and(Self::is_panic)
+                || cause
+                    .downcast_ref::<JoinError>()
+                    .is_some_and(JoinError::is_panic)
         })
     }
 

@@ -42,6 +42,7 @@ pub(crate) struct Monitor {
 #[derive(Debug, Default)]
 struct Record {
     state: State,
+    /// When the current run began. `None` from a failure until the next `set_state`.
     started: Option<Instant>,
     restarts: u64,
     panics: u64,
@@ -82,7 +83,11 @@ impl Monitor {
     pub async fn observe<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
         let mut work = pin!(CURRENT.scope(self.clone(), work));
         poll_fn(|context| {
-            let _poll = (!self.may_block).then(|| self.clone().begin_round(ROUND_LIMIT));
+            let _round = if self.may_block {
+                None
+            } else {
+                Some(self.clone().begin_round(ROUND_LIMIT))
+            };
             work.as_mut().poll(context)
         })
         .await
@@ -91,13 +96,20 @@ impl Monitor {
     fn begin_round(self: Arc<Self>, limit: Duration) -> Busy {
         let deadline = Instant::now() + limit;
         self.record.lock().deadlines.push(deadline);
-        Busy(Some((self, deadline)))
+        Busy {
+            round: Some(Round {
+                monitor: self,
+                deadline,
+            }),
+        }
     }
 
     pub fn set_state(&self, state: State) {
         let mut record = self.record.lock();
         record.state = state;
-        record.started.get_or_insert_with(Instant::now);
+        if record.started.is_none() {
+            record.started = Some(Instant::now());
+        }
     }
 
     /// Returns the number of failures in a row, this one included.
@@ -156,7 +168,15 @@ pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F>
 
 /// A guard for one round of a component's work. It may be moved to the task that does the work.
 #[must_use = "the round ends when this is dropped"]
-pub struct Busy(Option<(Arc<Monitor>, Instant)>);
+pub struct Busy {
+    /// `None` outside a component.
+    round: Option<Round>,
+}
+
+struct Round {
+    monitor: Arc<Monitor>,
+    deadline: Instant,
+}
 
 /// Begins a round of the calling component. The component counts as stalled if the round lasts
 /// three minutes. Outside a component, this function does nothing.
@@ -166,14 +186,20 @@ pub fn busy() -> Busy {
 
 /// As [`busy`], with another limit.
 pub fn busy_for(limit: Duration) -> Busy {
-    Monitor::current().map_or(Busy(None), |monitor| monitor.begin_round(limit))
+    match Monitor::current() {
+        Some(monitor) => monitor.begin_round(limit),
+        None => Busy { round: None },
+    }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        if let Some((monitor, own)) = &self.0 {
-            let deadlines = &mut monitor.record.lock().deadlines;
-            if let Some(index) = deadlines.iter().rposition(|deadline| deadline == own) {
+        if let Some(round) = &self.round {
+            let deadlines = &mut round.monitor.record.lock().deadlines;
+            if let Some(index) = deadlines
+                .iter()
+                .rposition(|deadline| *deadline == round.deadline)
+            {
                 deadlines.swap_remove(index);
             }
         }

@@ -50,6 +50,7 @@ pub async fn supervise(
         registrations.push(statuses.register(monitor.clone()));
         tasks.spawn(run(monitor, lifecycle, stop.clone()));
     }
+    // Wait for the shutdown, or for a failure that must stop the daemon. Then stop all components.
     let stopped = stop.run_until_cancelled(first_failure(&mut tasks)).await;
     stop.cancel();
     let all = async { while tasks.join_next().await.is_some() {} };
@@ -59,13 +60,18 @@ pub async fn supervise(
         // restart of the daemon within this process.
         _ = timeout(SHUTDOWN_GRACE, tasks.shutdown()).await;
     }
-    stopped.map_or(Ok(()), Err)
+    match stopped {
+        Some(stopped) => Err(stopped),
+        None => Ok(()),
+    }
 }
 
+/// Waits until a component's task reports that the daemon must stop.
 async fn first_failure(tasks: &mut JoinSet<Option<Stopped>>) -> Stopped {
     loop {
         match tasks.join_next().await {
             Some(Ok(Some(stopped))) => return stopped,
+            // A finite component has finished, or the shutdown has begun.
             Some(Ok(None)) => {}
             // `run` catches the panics of a component's work, so a destructor must have panicked.
             Some(Err(error)) => {
@@ -74,6 +80,7 @@ async fn first_failure(tasks: &mut JoinSet<Option<Stopped>>) -> Stopped {
                     failure: Failure::Error(error.into()),
                 };
             }
+            // All components have finished. The daemon keeps running until it is told to stop.
             None => std::future::pending().await,
         }
     }
@@ -92,6 +99,8 @@ async fn run(
             .run_until_cancelled(gate.wait_for(|is_open| *is_open))
             .await?;
         if opened.is_err() {
+            // The gate's sender was dropped, so the gate can never open. That is expected only
+            // during a shutdown.
             let failure = Failure::NeverStarts;
             return (!stop.is_cancelled()).then_some(Stopped { name, failure });
         }
@@ -102,12 +111,15 @@ async fn run(
         let work = async { (lifecycle.start)().await };
         #[cfg(any(test, feature = "test-hooks"))]
         let work = crate::faults::with_faults(&monitor, work);
+        // Every exit yields a `Failure`, and a normal return is `Failure::Returned`. `observe`
+        // times each poll, to detect a stall.
         let failure = tokio::select! {
             biased;
             () = stop.cancelled(), if !lifecycle.is_graceful => return None,
             failure = monitor.clone().observe(Failure::run_until_exit(work)) => failure,
         };
-        if stop.is_cancelled() || lifecycle.is_finite && matches!(failure, Failure::Returned) {
+        let has_completed = lifecycle.is_finite && matches!(failure, Failure::Returned);
+        if stop.is_cancelled() || has_completed {
             monitor.set_state(State::Finished);
             return None;
         }
@@ -117,6 +129,7 @@ async fn run(
             return Some(Stopped { name, failure });
         }
         let consecutive_failures = monitor.record_failure(&failure);
+        // The monitor counts from 1 again if the component had been running for a minute.
         if consecutive_failures == 1 {
             backoff.reset();
         }
@@ -125,6 +138,7 @@ async fn run(
             "the component {name} restarts in {delay:?}: {}",
             failure.summary()
         );
+        // A shutdown during the delay returns `None`.
         stop.run_until_cancelled(sleep(delay)).await?;
     }
 }

@@ -1,11 +1,4 @@
 //! Tests the supervisor, which runs a daemon's named loops (*components*), on a paused clock.
-//!
-//! A *round* is one poll of a component's future, or the lifetime of a `busy` guard. A component is
-//! *stalled* while a round has lasted for three minutes or more.
-//!
-//! An *essential* component stops the daemon when it exits, an *auxiliary* one does not affect
-//! readiness, and a *finite* one may return. A *graceful* one gets time to finish at shutdown. A
-//! *gate* is a flag that must be true before a component starts.
 
 use std::future::pending;
 use std::io;
@@ -63,6 +56,7 @@ async fn every_kind_of_exit_is_reported_with_its_cause() {
             Component::restarting("a", (), |()| async {}),
             "it returned unexpectedly",
         ),
+        // A finite component may return, but an error still restarts it.
         (Component::restarting("a", (), fails).finite(), "disk full"),
         (
             Component::restarting("a", (), |()| panics()),
@@ -79,6 +73,7 @@ async fn every_kind_of_exit_is_reported_with_its_cause() {
                 problem.starts_with(&format!("is restarting: {expected}")),
                 "{problem}"
             );
+            // The long message of `panics` has been truncated.
             assert!(problem.len() < 600);
             assert_eq!(
                 statuses.list()[0].panics,
@@ -96,9 +91,11 @@ async fn restarts_back_off() {
         starts.lock().push(began.elapsed().as_secs());
     });
     with_supervisor(vec![component], async |_| sleep_seconds(100.0).await).await;
+    // The delay doubles from 1 s up to 30 s.
     assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 61, 91]);
 }
 
+/// An auxiliary component does not affect readiness.
 #[tokio::test(start_paused = true)]
 async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
     with_supervisor(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
@@ -108,8 +105,11 @@ async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
         for (wait, expected) in [
             (9.0, None),
             (9.0, None),
+            // The third failure in a row is a crash loop. It counts only for `a`.
             (9.0, down),
+            // After a back-off of 8 s, the component stays up for over a minute.
             (70.0, None),
+            // So this failure counts as the first again.
             (9.0, None),
         ] {
             assert!(statuses.inject_panic("a") && statuses.inject_panic("b"));
@@ -125,6 +125,8 @@ async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
     .await;
 }
 
+/// A *round* is one poll of a component's future, or the lifetime of a `busy` guard. A component is
+/// stalled while a round has lasted for three minutes or more.
 #[tokio::test(start_paused = true)]
 async fn a_long_round_is_a_stall_and_a_long_wait_is_not() {
     let slow = Component::restarting("slow", (), |()| async {
@@ -139,6 +141,8 @@ async fn a_long_round_is_a_stall_and_a_long_wait_is_not() {
     });
     with_supervisor(vec![idle("a"), slow], async |statuses| {
         for (wait, expected) in [
+            // The waits add up: the round is overdue after 180 s, and ends after 200 s. Component
+            // `a` waits the whole time, outside any round.
             (179.0, None),
             (1.0, Some("component slow makes no progress")),
             (20.0, None),
@@ -153,34 +157,37 @@ async fn a_long_round_is_a_stall_and_a_long_wait_is_not() {
 #[tokio::test(start_paused = true)]
 async fn a_poll_that_does_not_return_is_a_stall() {
     for (may_block, expected) in [(false, State::Stalled), (true, State::Running)] {
-        let (seen, mut state) = watch::channel(State::Unknown);
-        let blocks = Component::essential("a", async move {
+        let (report_state, mut state) = watch::channel(State::Unknown);
+        let component = Component::essential("a", async move {
             // Imitate a poll that takes 200 seconds. `advance` moves the clock when it is first
             // polled, and `now_or_never` keeps this task from yielding afterwards.
             futures::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(200)));
-            seen.send_replace(crate::monitor::Monitor::current().unwrap().status().state);
+            report_state.send_replace(crate::monitor::Monitor::current().unwrap().status().state);
             pending::<()>().await;
         });
-        let blocks = if may_block {
-            blocks.may_block()
+        let component = if may_block {
+            component.may_block()
         } else {
-            blocks
+            component
         };
-        with_supervisor(vec![blocks], async |_| state.changed().await.unwrap()).await;
+        with_supervisor(vec![component], async |_| state.changed().await.unwrap()).await;
         assert_eq!(*state.borrow(), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_exit_of_an_essential_component_stops_the_others_gracefully() {
-    let (stop, flushed) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let flushed = Arc::new(Mutex::new(false));
+    // `flush` needs five seconds after the shutdown begins, and must be given that time. `hung`
+    // never finishes, and must not keep `supervise` from returning.
     let flush = Component::restarting(
         "flush",
         (stop.clone(), flushed.clone()),
         |(stop, flushed)| async move {
             stop.cancelled().await;
             sleep_seconds(5.0).await;
-            flushed.cancel();
+            *flushed.lock() = true;
         },
     );
     let components = vec![
@@ -190,9 +197,10 @@ async fn the_exit_of_an_essential_component_stops_the_others_gracefully() {
     ];
     let stopped = supervise(components, &Statuses::default(), stop).await;
     assert_eq!(stopped.unwrap_err().name, "api");
-    assert!(flushed.is_cancelled());
+    assert!(*flushed.lock());
 }
 
+/// A gate is a flag that must be true before a component starts.
 #[tokio::test(start_paused = true)]
 async fn a_gate_delays_the_start() {
     let (open, gate) = watch::channel(false);
@@ -246,6 +254,7 @@ async fn a_leader_only_component_runs_once_for_each_epoch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_gate_that_can_no_longer_open_stops_the_daemon() {
+    // The gate's sender is dropped at once.
     let (statuses, gate) = (Statuses::default(), watch::channel(false).1);
     let supervising = supervise(
         vec![idle("a").after(gate)],
@@ -263,14 +272,14 @@ async fn the_panic_of_a_worker_is_remembered_after_its_supervisor_has_stopped() 
         tasks.spawn("workers", caravel_host::spawn(panics()));
         tasks.first_end().await
     });
-    let mut stopped = Statuses::default();
-    assert_eq!(stopped.panicked(), None);
+    let mut kept_statuses = Statuses::default();
+    assert_eq!(kept_statuses.panicked(), None);
     with_supervisor(vec![component.auxiliary()], async |statuses| {
         assert_eq!(statuses.panicked().as_deref(), Some("a"));
-        stopped = statuses.clone();
+        kept_statuses = statuses.clone();
     })
     .await;
-    assert_eq!(stopped.panicked().as_deref(), Some("a"));
+    assert_eq!(kept_statuses.panicked().as_deref(), Some("a"));
 }
 
 #[tokio::test(start_paused = true)]
