@@ -102,7 +102,7 @@ impl Session {
 
     /// Returns the server's proof if the client has proved one of the secrets. It consumes the offers.
     pub fn verify(&self, replies: &[Reply]) -> Option<Vec<u8>> {
-        let exchanges = self.offered().as_mut().map(std::mem::take)?;
+        let exchanges = std::mem::take(self.offered().as_mut()?);
         let mut pairs = exchanges.into_iter().zip(replies);
         pairs.find_map(|(exchange, reply)| {
             let key = finish(exchange, &reply.share)?;
