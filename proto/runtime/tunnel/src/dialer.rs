@@ -5,6 +5,9 @@
 //! connect back. Each node periodically *offers* one. The server accepts only if it cannot reach
 //! the node directly, which it *probes* by connecting to it.
 //!
+//! There are two entry points. [`Dialer::consider`] answers an offer. [`Dialer::connect`] opens a
+//! connection, through a tunnel or directly, and both routes end in the same TLS `handshake`.
+//!
 //! Machines in different networks can have the same private address, so an address does not
 //! identify a node. A connection is therefore rejected if its certificate names another node.
 
@@ -104,21 +107,23 @@ impl Dialer {
         loop {
             let entry = self.tunnels.get(&node.name);
             // Completes when the node's tunnel opens, fails or is replaced.
-            let changed =
+            let tunnel_changed =
                 (self.tunnels).changed(&node.name, tunnels::id_and_is_open(entry.as_ref()));
             let attempt = Box::pin(async {
                 match entry.map(|entry| entry.sender) {
                     // The node has no tunnel.
                     None => self.connect_directly(node).await,
+                    // The tunnel is open, and `sender` opens streams in it.
                     Some(Some(sender)) => self.connect_through_tunnel(sender, node).await,
-                    // The tunnel has failed, and the node is expected to open a new one.
+                    // The tunnel has failed, and the node is expected to open a new one. If it
+                    // does not, the entry is removed after a while, and the loop connects directly.
                     Some(None) => std::future::pending().await,
                 }
             });
             tokio::select! {
                 biased;
                 result = attempt => return result,
-                () = changed => {}
+                () = tunnel_changed => {}
             }
         }
     }
@@ -133,7 +138,7 @@ impl Dialer {
                 validity: (0, u32::MAX.into()),
             });
         }
-        let stream = connect(&node.host, node.port).await?;
+        let stream = connect_tcp(&node.host, node.port).await?;
         let name = ServerName::try_from(node.host.clone()).map_err(io::Error::other)?;
         self.handshake(Box::new(stream), name, node, false).await
     }
@@ -147,11 +152,10 @@ impl Dialer {
             // Verify the certificate against the node's name. The node's address may be missing
             // from the certificate, if another machine has the same address. Use the address only
             // for a name such as `1`, which is not a valid DNS name.
-            let name = ServerName::try_from(node.name.clone())
-                .ok()
-                .filter(|name| matches!(name, ServerName::DnsName(_)));
-            let name = name.map_or_else(|| ServerName::try_from(node.host.clone()), Ok);
-            let name = name.map_err(io::Error::other)?;
+            let name = match ServerName::try_from(node.name.clone()) {
+                Ok(name @ ServerName::DnsName(_)) => name,
+                _ => ServerName::try_from(node.host.clone()).map_err(io::Error::other)?,
+            };
             let stream = multiplex::open(sender).await?;
             self.handshake(Box::new(stream), name, node, true).await
         };
@@ -159,6 +163,8 @@ impl Dialer {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
+        // `ConnectionRefused` comes from the node's end, so the tunnel works. Any other error may
+        // mean that the tunnel is failing. Then `connect` cancels this sleep and starts over.
         if error.kind() != io::ErrorKind::ConnectionRefused {
             sleep(TUNNEL_FAILURE_DELAY).await;
         }
@@ -166,6 +172,8 @@ impl Dialer {
         Err(io::Error::new(error.kind(), message))
     }
 
+    /// Runs the TLS handshake for the server name `name`, and rejects a certificate whose subject
+    /// is a node other than `node`.
     async fn handshake(
         &self,
         io: Box<dyn Io>,
@@ -226,17 +234,21 @@ impl Dialer {
                 .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)
         };
         if is_direct {
+            // An existing tunnel is no longer needed, and closes after its last stream.
             self.tunnels.retire(&node.name);
             return Ok(None);
         }
         let current = self.tunnels.get(&node.name);
         // `offer.open` lists the node's open tunnels. One of them may already lead to this server.
-        if current.is_some_and(|entry| entry.sender.is_some() && offer.open.contains(&entry.id)) {
+        let has_working_tunnel =
+            current.is_some_and(|entry| entry.sender.is_some() && offer.open.contains(&entry.id));
+        if has_working_tunnel {
             return Ok(None);
         }
         self.tunnels.reserve(&node.name, offer.id).map(Some)
     }
 
+    /// Returns whether the node is reachable directly. A success is remembered for two periods.
     async fn probe(&self, node: &Node, period: Duration) -> bool {
         let attempt = timeout(PROBE_TIMEOUT, Box::pin(self.connect_directly(node))).await;
         let is_reached = matches!(attempt, Ok(Ok(_)));
@@ -259,8 +271,9 @@ impl Dialer {
     }
 }
 
-/// Connects with TCP keepalive, so that an idle exec session or log stream ends within a minute if its node goes silent.
-async fn connect(host: &str, port: u16) -> io::Result<tokio::net::TcpStream> {
+/// Connects with TCP keepalive, so that an idle exec session or log stream ends within a minute if
+/// its node goes silent.
+async fn connect_tcp(host: &str, port: u16) -> io::Result<tokio::net::TcpStream> {
     let stream = caravel_host::net::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     let keepalive = socket2::TcpKeepalive::new()
@@ -276,7 +289,7 @@ mod tests {
     async fn a_direct_connection_has_tcp_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let stream = super::connect("127.0.0.1", port).await.unwrap();
+        let stream = super::connect_tcp("127.0.0.1", port).await.unwrap();
         assert!(socket2::SockRef::from(&stream).keepalive().unwrap());
     }
 }

@@ -43,13 +43,13 @@ pub struct Offer {
 impl Offer {
     #[must_use]
     pub fn parse(headers: &HeaderMap) -> Option<Self> {
-        headers
-            .get(header::UPGRADE)
-            .filter(|value| *value == PROTOCOL)?;
+        if headers.get(header::UPGRADE)? != PROTOCOL {
+            return None;
+        }
         let ids = headers.get(IDS_HEADER)?.to_str().ok()?.split(',');
         let mut ids = ids.take(1 + MAX_TUNNELS).map(|id| id.parse().ok());
         Some(Self {
-            id: ids.next()??,
+            id: ids.next().flatten()?,
             open: ids.collect::<Option<_>>()?,
         })
     }

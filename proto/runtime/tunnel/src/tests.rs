@@ -79,8 +79,8 @@ impl Cluster {
         considered.await.unwrap().is_some()
     }
 
-    /// Opens a tunnel to `api`. Returns the node's end, and a token that makes the server close the
-    /// tunnel.
+    /// Opens the tunnel with the ID `id` to `api`. Returns the node's end, and a token that makes
+    /// the server close the tunnel.
     async fn open_tunnel(
         &self,
         node: &Node,

@@ -1,5 +1,14 @@
 //! A server's tunnels, by node. A *tunnel* is an HTTP/2 connection that a node has opened. A server
 //! that cannot reach the node directly connects to the node's API through the tunnel.
+//!
+//! `Reservation::run` takes a node's `Entry` through these states:
+//!
+//! ```text
+//! no entry --tunnel opens--> open --tunnel fails--> failed --15 s pass--> no entry
+//! ```
+//!
+//! A new tunnel of the node replaces the entry in any state. An entry is removed at once if its
+//! tunnel is revoked by the caller of `run`, or is no longer needed (`retire`).
 
 use crate::Io;
 use crate::multiplex::{self, Sender};
@@ -23,7 +32,15 @@ pub(crate) struct Entry {
     /// Opens streams in the tunnel. It is `None` after a failure, while the node is expected to
     /// reconnect.
     pub sender: Option<Sender>,
+    /// Cancelling this token stops the tunnel's tasks, which closes the tunnel.
     close: CancellationToken,
+}
+
+/// Whether an entry stays in the map after `Tunnels::update`.
+#[derive(Clone, Copy, PartialEq)]
+enum Retention {
+    Keep,
+    Remove,
 }
 
 /// Callers compare this value to detect that an entry has changed.
@@ -34,6 +51,7 @@ pub(crate) fn id_and_is_open(entry: Option<&Entry>) -> Option<(u64, bool)> {
 #[derive(Clone)]
 pub(crate) struct Tunnels {
     entries: watch::Sender<HashMap<String, Entry>>,
+    /// Limits the number of tunnels. Each tunnel holds one permit, under its node's name.
     pool: Pool<String>,
 }
 
@@ -49,6 +67,7 @@ impl Tunnels {
         self.entries.borrow().get(node).cloned()
     }
 
+    /// Waits until the node's entry differs from `from`, which is a result of `id_and_is_open`.
     pub async fn changed(&self, node: &str, from: Option<(u64, bool)>) {
         let mut entries = self.entries.subscribe();
         // `self` holds the sender, so this cannot fail.
@@ -76,14 +95,14 @@ impl Tunnels {
         })
     }
 
-    /// Calls `edit` on the node's entry, and removes the entry if `edit` returns false. Returns
+    /// Calls `edit` on the node's entry, and removes the entry if `edit` says so. Returns
     /// whether the entry belongs to tunnel `id`, and does nothing if it does not.
-    fn update(&self, node: &str, id: u64, edit: impl FnOnce(&mut Entry) -> bool) -> bool {
+    fn update(&self, node: &str, id: u64, edit: impl FnOnce(&mut Entry) -> Retention) -> bool {
         self.entries.send_if_modified(|all| {
             let Some(entry) = all.get_mut(node).filter(|entry| entry.id == id) else {
                 return false;
             };
-            if !edit(entry) {
+            if edit(entry) == Retention::Remove {
                 all.remove(node);
             }
             true
@@ -111,7 +130,7 @@ impl Reservation {
             tasks,
             permit,
         } = self;
-        let close = tasks.close.clone().drop_guard();
+        let close_on_drop = tasks.close.clone().drop_guard();
         let Ok(sender) = multiplex::connect(io, &tasks).await else {
             return;
         };
@@ -126,20 +145,26 @@ impl Reservation {
             }
         });
         tracing::info!(node, "the node is reached through its tunnel");
-        let may_reconnect = tokio::select! {
-            () = tasks.finished() => true,
-            () = revoked => false,
+        let retention = tokio::select! {
+            () = tasks.finished() => Retention::Keep,
+            () = revoked => Retention::Remove,
         };
-        drop((close, permit));
+        drop(close_on_drop);
+        drop(permit);
+        // Mark the entry as failed, or remove it if the tunnel was revoked. `is_current` is false
+        // if the entry has been replaced or retired in the meantime.
         let is_current = tunnels.update(&node, id, |entry| {
             entry.sender = None;
-            may_reconnect
+            retention
         });
         if is_current {
             tracing::info!(node, "the node's tunnel has closed");
             tokio::time::sleep(RECONNECT_WAIT).await;
             // Remove the entry, unless the node has reconnected.
-            tunnels.update(&node, id, |entry| entry.sender.is_some());
+            tunnels.update(&node, id, |entry| match entry.sender {
+                Some(_) => Retention::Keep,
+                None => Retention::Remove,
+            });
         }
     }
 }
