@@ -1,11 +1,15 @@
 //! Handles, in a daemon, the API calls that the command `caravel upgrade apply` sends. The code
 //! that invokes [`serve`] must have checked that the call comes from an administrator.
 //!
-//! The new binary is uploaded to a *staging* directory and verified. The call `Start` then shuts
-//! the daemon down for a *trial*, in which the new binary runs as a child process of the old
-//! binary, its *supervisor*. An [`Order`] tells the supervisor which binary to try, and for how
-//! long. The new binary is installed if the call `Confirm` arrives in time. Otherwise the old
-//! binary runs again.
+//! An upgrade takes four calls. The old binary handles the first three, and the new one the last:
+//!
+//! 1. `Upload` writes the new binary to a *staging* directory, one chunk for each call.
+//! 2. `Verify` checks its checksum, and runs it once to learn its version.
+//! 3. `Start` shuts the daemon down for a *trial*, in which the new binary runs as a child process
+//!    of the old binary, its *supervisor*. An [`Order`] tells the supervisor which binary to try,
+//!    and for how long.
+//! 4. `Confirm` makes the supervisor install the new binary. If this call does not arrive in time,
+//!    the old binary runs again.
 
 mod preflight;
 #[cfg(test)]
@@ -39,8 +43,7 @@ pub struct Settings {
     /// The path of the binary that the machine starts.
     pub installed: PathBuf,
     pub disabled: bool,
-    /// The highest version of the Raft log format (the datastore's *level*) that this program
-    /// reads.
+    /// The highest version of the Raft log format that this program reads.
     pub level: u32,
 }
 
@@ -51,6 +54,7 @@ pub struct Installer {
     instance: String,
     running_checksum: OnceLock<Checksum>,
     upload: Mutex<Option<Upload>>,
+    /// Set by `Start`, when this daemon begins to shut down for a trial.
     order: OnceLock<Order>,
     restart_request: CancellationToken,
 }
@@ -58,6 +62,7 @@ pub struct Installer {
 /// Makes this process accept upgrades, and deletes the files of an interrupted upgrade.
 pub fn start(settings: Settings) -> &'static Installer {
     let installer = INSTALLER.get_or_init(|| Installer::new(settings));
+    // A process on trial runs from the staging directory, which must therefore stay.
     if Trial::current().is_none()
         && let Err(error) = installer.staging.clear()
     {
@@ -131,32 +136,25 @@ impl Installer {
             Call::Start(checksum, timeout) => {
                 self.start_trial(upload.as_ref(), checksum, *timeout)?
             }
-            _ if self.order().is_some() || Trial::current().is_some() => {
-                return Err(CallError::Refused("an upgrade is in progress".to_owned()));
-            }
             Call::Upload {
                 checksum,
                 offset,
                 size,
             } => {
+                self.refuse_during_trial()?;
                 if *offset == 0 {
+                    // Discard any earlier upload first, so that it is gone even if `begin` fails.
                     *upload = None;
                     *upload = Some(self.begin(checksum, *size).await?);
                 }
-                let upload = upload_with_checksum(upload.as_mut(), checksum)?;
-                if *offset > upload.bytes {
-                    let why = format!("the upload has only {} bytes", upload.bytes);
-                    return Err(CallError::Refused(why));
-                }
-                // The version is set only by verification, which must be repeated after a write.
-                upload.version = None;
-                blocking(|| self.staging.write(*offset, *size, body))?;
-                upload.bytes = offset + body.len() as u64;
+                let staged = upload_with_checksum(upload.as_mut(), checksum)?;
+                self.write_chunk(staged, *offset, *size, body)?;
             }
             Call::Verify(checksum) => {
-                let verified =
-                    self.verify(upload_with_checksum(upload.as_mut(), checksum)?, checksum);
-                if let Err(error) = verified.await {
+                self.refuse_during_trial()?;
+                let staged = upload_with_checksum(upload.as_mut(), checksum)?;
+                let verified = self.verify(staged, checksum).await;
+                if let Err(error) = verified {
                     *upload = None;
                     _ = blocking(|| self.staging.clear());
                     return Err(error);
@@ -177,6 +175,14 @@ impl Installer {
         })
     }
 
+    /// Protects the staged file from changes while a trial, ordered or running, needs it.
+    fn refuse_during_trial(&self) -> Result<(), CallError> {
+        if self.order().is_some() || Trial::current().is_some() {
+            return Err(CallError::Refused("an upgrade is in progress".to_owned()));
+        }
+        Ok(())
+    }
+
     fn running_checksum(&self) -> Result<&Checksum, CallError> {
         if let Some(known) = self.running_checksum.get() {
             return Ok(known);
@@ -186,27 +192,39 @@ impl Installer {
         Ok(self.running_checksum.get_or_init(|| found))
     }
 
-    /// Returns why this daemon cannot be upgraded remotely, if there is a reason. An obstacle is
-    /// `intended` if it is deliberate and not a fault.
+    /// Returns why this daemon cannot be upgraded remotely, if there is a reason.
     async fn obstacle(&self) -> Option<Obstacle> {
-        let obstacle = |intended, message| Some(Obstacle { intended, message });
+        let intended = |message| {
+            Some(Obstacle {
+                intended: true,
+                message,
+            })
+        };
+        let fault = |message| {
+            Some(Obstacle {
+                intended: false,
+                message,
+            })
+        };
         let installed = &self.staging.installed;
         if self.settings.disabled {
-            return obstacle(true, "disable-remote-upgrade is set".to_owned());
+            return intended("disable-remote-upgrade is set".to_owned());
         }
         match packages::owner(installed).await {
             Ok(None) => {}
             Ok(Some(owner)) => {
                 let why = format!("{} belongs to a package of {owner}", installed.display());
-                return obstacle(true, why);
+                return intended(why);
             }
-            Err(manager) => return obstacle(false, format!("{manager} does not respond")),
+            Err(manager) => return fault(format!("{manager} does not respond")),
         }
         let parent = self.staging.parent();
-        let error = nix::unistd::access(parent, AccessFlags::W_OK).err()?;
+        let Err(error) = nix::unistd::access(parent, AccessFlags::W_OK) else {
+            return None;
+        };
         let remedy = "under systemd, add it to the unit's ReadWritePaths=";
         let why = format!("{}: {}; {remedy}", parent.display(), error.desc());
-        obstacle(false, why)
+        fault(why)
     }
 
     async fn begin(&self, checksum: &Checksum, size: u64) -> Result<Upload, CallError> {
@@ -218,6 +236,25 @@ impl Installer {
             sha256: checksum.to_string(),
             ..Upload::default()
         })
+    }
+
+    fn write_chunk(
+        &self,
+        upload: &mut Upload,
+        offset: u64,
+        total_size: u64,
+        chunk: &[u8],
+    ) -> Result<(), CallError> {
+        // A chunk may be repeated, but must not leave a gap.
+        if offset > upload.bytes {
+            let why = format!("the upload has only {} bytes", upload.bytes);
+            return Err(CallError::Refused(why));
+        }
+        // The version is set only by verification, which must be repeated after a write.
+        upload.version = None;
+        blocking(|| self.staging.write(offset, total_size, chunk))?;
+        upload.bytes = offset + chunk.len() as u64;
+        Ok(())
     }
 
     async fn verify(&self, upload: &mut Upload, checksum: &Checksum) -> Result<(), CallError> {
@@ -232,9 +269,9 @@ impl Installer {
         checksum: &Checksum,
         timeout: Duration,
     ) -> Result<(), CallError> {
-        if !upload
-            .is_some_and(|staged| staged.sha256 == checksum.as_str() && staged.version.is_some())
-        {
+        let is_verified = upload
+            .is_some_and(|staged| staged.sha256 == checksum.as_str() && staged.version.is_some());
+        if !is_verified {
             // The client repeats the call if the old binary exits before responding. The new binary
             // is then already running, so the repeated call succeeds.
             if self.running_checksum()? == checksum {
@@ -270,6 +307,7 @@ impl Installer {
             // as long as the trial lasts, but would give up after an error.
             return Ok(());
         }
+        // Without a trial, the requested binary is already installed, as after a repeated call.
         let Some(trial) = Trial::current() else {
             return Ok(());
         };

@@ -47,8 +47,8 @@ pub(crate) fn check_panics() -> Result<(), CallError> {
 }
 
 /// Records whether the node's last attempt to run a test container succeeded.
-pub fn record_container_check(runs: bool) {
-    RUNS_CONTAINERS.store(runs, Ordering::Relaxed);
+pub fn record_container_check(has_succeeded: bool) {
+    RUNS_CONTAINERS.store(has_succeeded, Ordering::Relaxed);
 }
 
 /// Records the Ready condition that the API last accepted from this process.
@@ -57,14 +57,13 @@ pub fn record_ready_condition(ready: bool) {
 }
 
 /// Records the state of a helper process: the DNS server, the Ingress proxy or the API load
-/// balancer. `runs` is true if the helper runs from this binary, and also if it is not needed. The
-/// Node's condition does not show this, because it stays Ready while the old binary's helper still
-/// serves.
-pub fn record_helper_state(name: &'static str, runs: bool) {
+/// balancer. A helper is up to date if it runs from this binary, or if it is not needed. The Node's
+/// condition does not show this, because it stays Ready while the old binary's helper still serves.
+pub fn record_helper_state(name: &'static str, is_up_to_date: bool) {
     let mut starting = STARTING_HELPERS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
-    if runs {
+    if is_up_to_date {
         starting.remove(name);
     } else {
         starting.insert(name);

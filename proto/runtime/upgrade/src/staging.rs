@@ -54,12 +54,8 @@ impl Staging {
     /// Replaces any earlier upload with an empty file. Fails if the disk has no room for `size`
     /// bytes.
     pub fn begin(&self, size: u64) -> Result<(), CallError> {
-        let free = || {
-            self.clear()?;
-            let space = nix::sys::statvfs::statvfs(self.parent())?;
-            Ok(space.blocks_available() * space.fragment_size())
-        };
-        let free = free().map_err(self.failed("prepare"))?;
+        self.clear().map_err(self.failed_to("prepare"))?;
+        let free = free_bytes(self.parent()).map_err(self.failed_to("prepare"))?;
         if free < size + MIN_FREE_BYTES {
             return Err(CallError::Refused(format!(
                 "{} has {} MiB free, and the upgrade needs {}",
@@ -68,9 +64,13 @@ impl Staging {
                 (size + MIN_FREE_BYTES).div_ceil(1 << 20),
             )));
         }
-        let created = fs::DirBuilder::new().mode(0o700).create(&self.directory);
-        let created = created.and_then(|()| File::create_new(self.program()));
-        created.map(drop).map_err(self.failed("create"))
+        self.create_empty_upload().map_err(self.failed_to("create"))
+    }
+
+    fn create_empty_upload(&self) -> io::Result<()> {
+        fs::DirBuilder::new().mode(0o700).create(&self.directory)?;
+        File::create_new(self.program())?;
+        Ok(())
     }
 
     /// Writes one chunk of the upload. `size` is the size of the whole binary.
@@ -85,12 +85,12 @@ impl Staging {
             // Flush each chunk, because one large flush would delay Raft's writes to the same disk.
             file.sync_data()
         });
-        written.map_err(self.failed("write"))
+        written.map_err(self.failed_to("write"))
     }
 
     /// Makes the upload executable, if it is intact.
     pub fn verify(&self, expected: &Checksum) -> Result<(), CallError> {
-        let found = Checksum::of(&self.program()).map_err(self.failed("read"))?;
+        let found = Checksum::of(&self.program()).map_err(self.failed_to("read"))?;
         if found != *expected {
             let why = format!("the upload has the SHA-256 {found} instead of {expected}");
             return Err(CallError::Refused(why));
@@ -100,7 +100,7 @@ impl Staging {
             file.set_permissions(fs::Permissions::from_mode(mode))?;
             file.sync_all()
         });
-        prepared.map_err(self.failed("prepare"))
+        prepared.map_err(self.failed_to("prepare"))
     }
 
     /// Moves the new binary over the installed one. This is the commit point of an upgrade.
@@ -112,8 +112,14 @@ impl Staging {
         Ok(())
     }
 
-    fn failed(&self, verb: &str) -> impl FnOnce(io::Error) -> CallError {
+    /// Returns a function that adds the failed operation to an I/O error.
+    fn failed_to(&self, verb: &str) -> impl FnOnce(io::Error) -> CallError {
         let operation = format!("{verb} {}", self.program().display());
         move |error| CallError::Io(operation, error)
     }
+}
+
+fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let space = nix::sys::statvfs::statvfs(directory)?;
+    Ok(space.blocks_available() * space.fragment_size())
 }

@@ -3,9 +3,13 @@
 //! then is the installed file replaced, so a crash, a kill or a power failure before that leaves
 //! the old binary.
 //!
-//! The daemon's process calls `exec` to become the supervisor. After the trial it calls `exec`
-//! again, to become the new or the old daemon. The init system therefore sees one process
-//! throughout.
+//! The daemon's process changes its role with `exec`, so the init system sees one process
+//! throughout:
+//!
+//! 1. The old daemon shuts down, and calls [`Order::execute`] to become the supervisor.
+//! 2. `run_trial` starts the child, waits for the outcome, and stops the child.
+//! 3. After a confirmation, [`Order::supervise`] installs the new binary and executes it. After a
+//!    failure, it executes the old binary again.
 
 use crate::program::PROC_SELF_EXE;
 use crate::staging::Staging;
@@ -75,6 +79,7 @@ impl Order {
             .enable_all()
             .build()
             .and_then(|runtime| runtime.block_on(self.run_trial()));
+        // `exec` returns only if it fails. Every arm that yields a `reason` leads to a rollback.
         let reason = match outcome {
             Ok(Outcome::Terminated) => return Ok(ExitCode::SUCCESS),
             Ok(Outcome::Confirmed) => {
@@ -87,6 +92,7 @@ impl Order {
             Ok(Outcome::Failed(reason)) => reason,
             Err(error) => format!("start the new binary: {error}"),
         };
+        // Roll back: `PROC_SELF_EXE` is the old binary, even if its file has been replaced.
         // An environment variable cannot hold a null byte.
         let reason = reason.replace('\0', "");
         Err(daemon_command(PROC_SELF_EXE.as_ref())
@@ -141,6 +147,7 @@ impl Order {
         })
     }
 
+    /// Starts the new binary as a child, which the kernel kills if the supervisor dies.
     #[allow(unsafe_code)]
     fn start(&self) -> io::Result<Child> {
         let trial = Trial {
@@ -155,6 +162,7 @@ impl Order {
         tokio::process::Command::from(command).spawn()
     }
 
+    /// Returns the error that the child wrote before it exited, as `: TEXT`, or an empty string.
     fn last_error(&self) -> String {
         let mut text = Vec::new();
         let file = std::fs::File::open(self.staging.error_file());

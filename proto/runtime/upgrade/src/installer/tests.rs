@@ -13,6 +13,14 @@ struct Machine {
 }
 
 impl Machine {
+    fn accepting_upgrades() -> Self {
+        Self::new(false)
+    }
+
+    fn opted_out() -> Self {
+        Self::new(true)
+    }
+
     fn new(disable_remote_upgrade: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let installer = Installer::new(Settings {
@@ -68,7 +76,7 @@ fn assert_refused(result: Result<Status, String>, expected: &str) {
 
 #[tokio::test]
 async fn starting_the_running_program_again_does_nothing() {
-    let machine = Machine::new(false);
+    let machine = Machine::accepting_upgrades();
     machine
         .installer
         .running_checksum
@@ -79,7 +87,7 @@ async fn starting_the_running_program_again_does_nothing() {
 
 #[tokio::test]
 async fn only_a_whole_and_verified_program_is_started() {
-    let machine = Machine::new(false);
+    let machine = Machine::accepting_upgrades();
     machine
         .upload(GOOD_BINARY, 0, &GOOD_BINARY[..5])
         .await
@@ -126,7 +134,7 @@ async fn a_bad_program_is_deleted() {
         (fails, fails, "(exit status: 1): unknown key"),
         (b"#!/absent\n", b"#!/absent\n", "run the new binary"),
     ] {
-        let machine = Machine::new(false);
+        let machine = Machine::accepting_upgrades();
         machine.upload(program, 0, sent).await.unwrap();
         let verified = machine.call(Call::Verify(checksum(program)), &[]).await;
         assert_refused(verified, expected);
@@ -137,7 +145,7 @@ async fn a_bad_program_is_deleted() {
 
 #[tokio::test]
 async fn a_machine_that_opted_out_stores_nothing() {
-    let machine = Machine::new(true);
+    let machine = Machine::opted_out();
     let status = machine.call(Call::Inspect, &[]).await.unwrap();
     // The obstacle to an upgrade is reported as deliberate, and not as a fault.
     assert!(status.obstacle.unwrap().intended);
