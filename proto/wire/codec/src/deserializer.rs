@@ -27,9 +27,10 @@ impl<'s, 'de> Deserializer<'s, 'de> {
         }
     }
 
+    /// Consumes the opening bracket of a `container`, which is `Map` or `Seq`.
     #[inline(never)]
-    fn open(&mut self, wanted: Unexpected<'_>, expected: &dyn Expected) -> Result<()> {
-        match (self.source.value()?, wanted) {
+    fn open(&mut self, container: Unexpected<'_>, expected: &dyn Expected) -> Result<()> {
+        match (self.source.value()?, container) {
             (Token::Object, Unexpected::Map) | (Token::List, Unexpected::Seq) => Ok(()),
             (other, _) => Err(invalid_type(&other, expected)),
         }

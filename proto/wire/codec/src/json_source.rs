@@ -29,6 +29,7 @@ pub struct JsonSource<'a> {
     depth: usize,
     /// Whether an object or a list was just opened, so that no comma is expected.
     is_first: bool,
+    /// Whether decoding stopped at a syntax error, which `locate` then lets serde_json describe.
     is_malformed: bool,
 }
 
@@ -49,18 +50,22 @@ impl<'a> JsonSource<'a> {
     /// Adds the line and the column to the error that stopped decoding.
     pub(crate) fn locate(&self, error: Error) -> Error {
         if self.is_malformed {
+            // Parse the whole document with serde_json, to get its message and position.
             return syntax::check(self.json).err().unwrap_or(error);
         }
+        // An error without a position has the line 0.
         if error.line() > 0 {
             return error;
         }
-        let mut lines = self.json[..self.offset].rsplit(|byte| *byte == b'\n');
-        let column = lines.next().map_or(0, <[u8]>::len);
+        // Any other error, such as a wrong type, gets the position at which reading stopped.
+        let mut lines_backwards = self.json[..self.offset].rsplit(|byte| *byte == b'\n');
+        let column = lines_backwards.next().map_or(0, <[u8]>::len);
+        let earlier_lines = lines_backwards.count();
         // `Error::custom` parses a trailing "at line L column C" and stores it as the error's
         // position.
         Error::custom(format_args!(
             "{error} at line {} column {column}",
-            lines.count() + 1
+            earlier_lines + 1
         ))
     }
 
@@ -116,17 +121,22 @@ impl<'a> JsonSource<'a> {
         Ok(value)
     }
 
+    /// Reads a string. A short string without escapes is borrowed from the input.
     fn string(&mut self) -> Result<Cow<'a, str>> {
         self.require(b'"')?;
-        let scanned = &self.json[..self.json.len().min(self.offset + MAX_SHORT_STRING_BYTES)];
-        let mut rest = &scanned[self.offset..];
-        while let [byte, tail @ ..] = rest
-            && !matches!(byte, b'"' | b'\\' | ..b' ')
+        // Scan up to the first quote, backslash or control character, within the length limit.
+        let limit = self.json.len().min(self.offset + MAX_SHORT_STRING_BYTES);
+        let mut unscanned = &self.json[self.offset..limit];
+        while let [byte, tail @ ..] = unscanned
+            && !matches!(byte, b'"' | b'\\' | 0x00..=0x1f)
         {
-            rest = tail;
+            unscanned = tail;
         }
-        let end = scanned.len() - rest.len();
-        if let ([b'"', ..], Some(text)) = (rest, self.text.get(self.offset..end)) {
+        let end = limit - unscanned.len();
+        // The fast path: the scan stopped at the closing quote, and the input is UTF-8.
+        if unscanned.first() == Some(&b'"')
+            && let Some(text) = self.text.get(self.offset..end)
+        {
             self.offset = end + 1;
             return Ok(Cow::Borrowed(text));
         }
@@ -143,24 +153,25 @@ impl<'a> JsonSource<'a> {
             .take_while(|byte| byte.is_ascii_digit())
             .count();
         // The fast path: an unsigned integer without leading zeros, directly before a delimiter.
-        if let (digits @ ([b'0'] | [b'1'..=b'9', ..]), [b',' | b'}' | b']', ..]) =
-            rest.split_at(length)
-        {
+        let (digits, after) = rest.split_at(length);
+        let is_plain_integer = matches!(digits, [b'0'] | [b'1'..=b'9', ..]);
+        if is_plain_integer && matches!(after, [b',' | b'}' | b']', ..]) {
             self.offset += length;
-            return Ok(Token::Unsigned(
-                digits
-                    .iter()
-                    .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0')),
-            ));
+            let value = digits
+                .iter()
+                .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
+            return Ok(Token::Unsigned(value));
         }
         let number: Number = self.delegate()?;
-        let integer = number
-            .as_u64()
-            .map(Token::Unsigned)
-            .or(number.as_i64().map(Token::Signed));
-        integer
-            .or(number.as_f64().map(Token::Float))
-            .ok_or_else(|| self.malformed())
+        if let Some(unsigned) = number.as_u64() {
+            Ok(Token::Unsigned(unsigned))
+        } else if let Some(signed) = number.as_i64() {
+            Ok(Token::Signed(signed))
+        } else if let Some(float) = number.as_f64() {
+            Ok(Token::Float(float))
+        } else {
+            Err(self.malformed())
+        }
     }
 }
 
@@ -189,14 +200,12 @@ impl<'a> Source<'a> for JsonSource<'a> {
             [opening @ (b'{' | b'['), ..] if self.depth < MAX_DEPTH => {
                 self.depth += 1;
                 self.is_first = true;
-                (
-                    if *opening == b'{' {
-                        Token::Object
-                    } else {
-                        Token::List
-                    },
-                    1,
-                )
+                let token = if *opening == b'{' {
+                    Token::Object
+                } else {
+                    Token::List
+                };
+                (token, 1)
             }
             rest if rest.starts_with(b"true") => (Token::Bool(true), 4),
             rest if rest.starts_with(b"false") => (Token::Bool(false), 5),

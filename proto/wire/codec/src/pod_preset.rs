@@ -1,4 +1,5 @@
-//! PodPreset of `settings.k8s.io/v1alpha1`. Kubernetes dropped it in 1.20, so `k8s-openapi` has no type for it.
+//! PodPreset of `settings.k8s.io/v1alpha1`. Kubernetes dropped it in 1.20, so `k8s-openapi` has no
+//! type for it.
 
 use k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, Volume, VolumeMount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
@@ -50,6 +51,7 @@ impl Serialize for PodPresetSpec {
     }
 }
 
+/// The only valid `apiVersion`. Any other fails to decode.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 enum Version {
     #[default]
@@ -99,7 +101,9 @@ mod tests {
         ] {
             assert_eq!(decode(json).as_ref(), Some(&named), "{json}");
         }
+        // A spec has only five fields.
         assert_eq!(decode(r#"{"spec":[{},[],[],[],[],[]]}"#), None);
+        // The types of `k8s-openapi` do not accept the array form.
         assert_eq!(decode(r#"{"metadata":[]}"#), None);
     }
 }

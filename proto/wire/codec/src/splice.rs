@@ -3,6 +3,15 @@
 //! It is meant for JSON that this program wrote, so keys are compared without unescaping them.
 //! Malformed input never causes a panic: it is returned unchanged, or the result fails to parse
 //! later.
+//!
+//! Each public function relies on `locate`, which calls `member` once for each key of the path.
+//! For the path `["a", "b"]`:
+//!
+//! ```text
+//! {"a":{"x":1,"b":[2],"y":3}}
+//!                 ^^^           find
+//!            ^^^^^^^^           span, which `without` removes
+//! ```
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -40,8 +49,11 @@ fn locate(json: &[u8], path: &[&str]) -> Option<(usize, Range<usize>)> {
 pub fn span(json: &[u8], path: &[&str]) -> Option<Range<usize>> {
     let (before, Range { end, .. }) = locate(json, path)?;
     Some(match (json.get(before)?, json.get(end)?) {
+        // The member is not the first, so remove the comma before it.
         (b',', _) => before..end,
+        // It is the first of several, so keep the `{` and remove the comma after the member.
         (_, b',') => before + 1..end + 1,
+        // It is the only member.
         _ => before + 1..end,
     })
 }
@@ -49,6 +61,7 @@ pub fn span(json: &[u8], path: &[&str]) -> Option<Range<usize>> {
 /// Finds `key` in the object at `start`. Returns the offset of the `{` or `,` before the member,
 /// and the offset of its value.
 fn member(json: &[u8], start: usize, key: &[u8]) -> Option<(usize, usize)> {
+    // Each iteration reads one member. The first follows a `{`, and the others follow a comma.
     let (mut before, mut expected) = (start, b'{');
     while *json.get(before)? == expected {
         let name = after_space(json, before + 1);
@@ -56,7 +69,8 @@ fn member(json: &[u8], start: usize, key: &[u8]) -> Option<(usize, usize)> {
             return None;
         }
         let name_end = string_end(json, name)?;
-        let value = after_space(json, after_space(json, name_end) + 1);
+        let colon = after_space(json, name_end);
+        let value = after_space(json, colon + 1);
         if &json[name + 1..name_end - 1] == key {
             return Some((before, value));
         }
@@ -72,6 +86,7 @@ fn after_space(json: &[u8], mut at: usize) -> usize {
     at
 }
 
+/// Returns the offset after the closing quote of the string that opens at `quote`.
 fn string_end(json: &[u8], quote: usize) -> Option<usize> {
     let mut at = quote + 1;
     loop {
@@ -88,6 +103,7 @@ fn value_end(json: &[u8], mut at: usize) -> Option<usize> {
     let mut depth = 0usize;
     loop {
         match json.get(at)? {
+            // Jump to the closing quote, because brackets and commas in a string do not count.
             b'"' => at = string_end(json, at)? - 1,
             b',' | b'}' | b']' if depth == 0 => return Some(at),
             b'{' | b'[' => depth += 1,

@@ -19,6 +19,9 @@ use std::sync::LazyLock;
 
 /// The nesting limit, the same as serde_json's.
 const MAX_DEPTH: usize = 128;
+/// An estimate, from which the tokens of a document are preallocated.
+const BYTES_PER_TOKEN: usize = 12;
+const MAX_PREALLOCATED_TOKENS: usize = 1024;
 
 /// The values of a document, each before its children.
 pub struct Tape<'a> {
@@ -40,12 +43,18 @@ impl<'a> Tape<'a> {
     /// Indexes `json`. Returns `None` if it has white space between tokens, or is nested too
     /// deeply.
     pub fn new(json: &'a [u8]) -> Option<Self> {
-        u32::try_from(json.len()).ok()?;
+        // A token stores its offsets as `u32`.
+        if u32::try_from(json.len()).is_err() {
+            return None;
+        }
+        let capacity = (json.len() / BYTES_PER_TOKEN).min(MAX_PREALLOCATED_TOKENS);
         let mut tape = Self {
             json: std::str::from_utf8(json).ok()?,
-            tokens: Vec::with_capacity((json.len() / 12).min(1024)),
+            tokens: Vec::with_capacity(capacity),
         };
-        (tape.value(0, 0, 0)? == json.len()).then_some(tape)
+        let (start, depth) = (0, 0);
+        let end = tape.index_value(start, start, depth)?;
+        (end == json.len()).then_some(tape)
     }
 
     pub fn root(&self) -> Node<'_> {
@@ -57,9 +66,10 @@ impl<'a> Tape<'a> {
 
     /// Indexes the value at the offset `start`, and returns the offset of its end. `key` is as in
     /// [`Token`].
-    fn value(&mut self, key: usize, start: usize, depth: usize) -> Option<usize> {
+    fn index_value(&mut self, key: usize, start: usize, depth: usize) -> Option<usize> {
         let json = self.json.as_bytes();
         let index = self.tokens.len();
+        // The token must precede its descendants, so its `end` and `next` are filled in afterwards.
         self.tokens.push(Token {
             key: key as u32,
             start: start as u32,
@@ -69,8 +79,8 @@ impl<'a> Tape<'a> {
         let end = match json.get(start..)? {
             [b'"', ..] => string_end(json, start)?,
             [b'{', b'}', ..] | [b'[', b']', ..] => start + 2,
-            [b'{', ..] if depth < MAX_DEPTH => self.children(start + 1, b'}', depth + 1)?,
-            [b'[', ..] if depth < MAX_DEPTH => self.children(start + 1, b']', depth + 1)?,
+            [b'{', ..] if depth < MAX_DEPTH => self.index_children(start + 1, b'}', depth + 1)?,
+            [b'[', ..] if depth < MAX_DEPTH => self.index_children(start + 1, b']', depth + 1)?,
             [b'-' | b'0'..=b'9', rest @ ..] => {
                 let is_part =
                     |byte: &&u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
@@ -87,10 +97,11 @@ impl<'a> Tape<'a> {
 
     /// Indexes the members or items from the offset `at`, and returns the offset after the closing
     /// bracket `close`.
-    fn children(&mut self, mut at: usize, close: u8, depth: usize) -> Option<usize> {
+    fn index_children(&mut self, mut at: usize, close: u8, depth: usize) -> Option<usize> {
         let json = self.json.as_bytes();
         loop {
             let key = at;
+            // In an object, skip the `"key":` before the value.
             if close == b'}' {
                 let colon = string_end(json, key)?;
                 if json[key] != b'"' || *json.get(colon)? != b':' {
@@ -98,7 +109,7 @@ impl<'a> Tape<'a> {
                 }
                 at = colon + 1;
             }
-            at = self.value(key, at, depth)?;
+            at = self.index_value(key, at, depth)?;
             match *json.get(at)? {
                 b',' => at += 1,
                 byte => return (byte == close).then_some(at + 1),
@@ -115,6 +126,7 @@ fn string_end(json: &[u8], quote: usize) -> Option<usize> {
         if json[at] == b'"' {
             return Some(at + 1);
         }
+        // Skip the backslash and the character that it escapes.
         at += 2;
     }
 }
@@ -153,6 +165,7 @@ impl<'a> Node<'a> {
         if key == start {
             return "";
         }
+        // Leave out the opening quote, and the `":` before the value.
         &self.tape.json[key as usize + 1..start as usize - 2]
     }
 
@@ -187,8 +200,10 @@ impl<'a> Node<'a> {
     #[inline]
     pub fn children(self) -> impl Iterator<Item = Node<'a>> {
         let end = self.token().next;
-        let at = move |index| (index < end).then_some(Node { index, ..self });
-        std::iter::successors(at(self.index + 1), move |child| at(child.token().next))
+        // The first child directly follows its parent, and a child's `next` is its next sibling.
+        let child_at = move |index| (index < end).then_some(Node { index, ..self });
+        let first = child_at(self.index + 1);
+        std::iter::successors(first, move |child| child_at(child.token().next))
     }
 
     /// Finds a member by a linear search.
@@ -222,7 +237,13 @@ pub fn begin_member(out: &mut String, key: &str) {
     out.push_str("\":");
 }
 
-/// Pairs up two sequences that are sorted by their escaped keys.
+/// Pairs up two sequences whose keys are sorted by [`order`].
+///
+/// ```text
+/// left     a: 1             b: 2
+/// right                     b: 3             c: 4
+/// result   a: (1, None)     b: (2, 3)        c: (None, 4)
+/// ```
 pub fn outer_join<'a, A, B>(
     left: impl Iterator<Item = (&'a str, A)>,
     right: impl Iterator<Item = (&'a str, B)>,
@@ -239,6 +260,7 @@ pub fn outer_join<'a, A, B>(
             (None, Some((b, _))) => (*b, Ordering::Greater),
             (None, None) => return None,
         };
+        // Advance the side with the smaller key, or both sides if the keys are equal.
         let a = left.next_if(|_| ordering.is_le()).map(|(_, a)| a);
         let b = right.next_if(|_| ordering.is_ge()).map(|(_, b)| b);
         Some((key, (a, b)))
@@ -257,6 +279,8 @@ pub fn order(a: &str, b: &str) -> Ordering {
     }
 }
 
+/// Yields the bytes of `text` with JSON's escapes resolved. A `\u` escape yields its code, which is
+/// a single byte in serde_json's output, because it uses that escape only for control characters.
 fn unescaped(text: &str) -> impl Iterator<Item = u32> {
     let mut bytes = text.bytes();
     std::iter::from_fn(move || {
@@ -265,11 +289,11 @@ fn unescaped(text: &str) -> impl Iterator<Item = u32> {
             return Some(byte.into());
         }
         Some(match bytes.next()? {
-            b'b' => 8,
-            b't' => 9,
-            b'n' => 10,
-            b'f' => 12,
-            b'r' => 13,
+            b'b' => u32::from(b'\x08'),
+            b't' => u32::from(b'\t'),
+            b'n' => u32::from(b'\n'),
+            b'f' => u32::from(b'\x0c'),
+            b'r' => u32::from(b'\r'),
             b'u' => bytes.by_ref().take(4).try_fold(0, |code, digit| {
                 Some(code * 16 + char::from(digit).to_digit(16)?)
             })?,
@@ -305,6 +329,7 @@ mod tests {
     #[test]
     fn invalid_json_and_deep_nesting_are_refused() {
         let deep = "[".repeat(130) + &"]".repeat(130);
+        // The first case has white space, and the fourth has a key without its opening quote.
         for json in ["[1, 2]", "[1}", "{}{}", r#"{é":1}"#, &deep] {
             assert!(Tape::new(json.as_bytes()).is_none(), "{json}");
         }

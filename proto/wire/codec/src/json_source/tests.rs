@@ -63,12 +63,11 @@ fn compare<T: Codec + DeserializeOwned + PartialEq + Debug>(json: &[u8]) {
         // The messages must be equal, apart from the position. But if a document has both a wrong
         // type and a syntax error, either error may be reported.
         (Err(ours), Err(theirs)) => {
-            let is_syntax_error = super::syntax::check(json)
+            let may_differ = super::syntax::check(json)
                 .is_err_and(|syntax| ours.to_string() == syntax.to_string() || theirs.is_data());
             let [ours, theirs] = [ours, theirs].map(|error| error.to_string());
             assert!(
-                is_syntax_error
-                    || ours.split(" at line ").next() == theirs.split(" at line ").next(),
+                may_differ || ours.split(" at line ").next() == theirs.split(" at line ").next(),
                 "{shown}: {ours}; {theirs}"
             );
         }
@@ -110,6 +109,7 @@ fn documents_decode_as_with_serde_json() {
 
 #[test]
 fn depth_and_length_are_limited_as_in_serde_json() {
+    // The sizes span serde_json's limit of 128 levels of nesting.
     for size in 90..135 {
         for value in [
             "[".repeat(size) + &"]".repeat(size),
