@@ -6,6 +6,10 @@
 //! `"resources":{}`. A complete document begins with the key `kind`, as in Go's output, and an
 //! incomplete document begins with `apiVersion`. The two can therefore be told apart without
 //! parsing. See `docs/adr/037-*`.
+//!
+//! A [`Descriptor`] lists the fields of a protobuf message, and says what Go writes for each one if
+//! it is unset. `Output::of` copies a document with a `Copier`, a serde visitor that descends into
+//! each nested message. At the end of each message, `Output::add_missing` appends the absent keys.
 
 use std::fmt;
 
@@ -62,6 +66,7 @@ pub fn omitted_if_zero(definition: &str) -> Vec<&'static str> {
     Descriptor::defined_as(definition).map_or_else(Vec::new, omitted_fields)
 }
 
+/// The completed JSON, while it is being written.
 struct Output {
     json: Vec<u8>,
     /// Whether a zero value such as `{}` or `""` was added, and not only nulls.
@@ -93,6 +98,7 @@ impl Output {
         Some(output)
     }
 
+    /// Writes a comma, unless an object or a list was just opened.
     fn separate(&mut self) {
         if !matches!(self.json.last(), Some(b'{' | b'[')) {
             self.json.push(b',');
@@ -109,6 +115,7 @@ impl Output {
     fn add_missing(&mut self, message: Descriptor, present: &[&str]) {
         for field in message.fields() {
             match (field.form, field.ty, field.json_if_unset) {
+                // The fields of an inlined Go struct are members of the same JSON object.
                 (Form::Inline, Type::Message(inner), _) => self.add_missing(inner, present),
                 (_, _, JsonIfUnset::Omitted) => {}
                 _ if present.contains(&field.name) => {}
@@ -124,6 +131,8 @@ impl Output {
         }
     }
 
+    /// Writes the zero value of `ty`. For a message, that is an object with the keys that Go always
+    /// writes.
     fn zero(&mut self, ty: Type) {
         self.added_zero = true;
         let text = match ty {
@@ -142,6 +151,7 @@ impl Output {
     }
 }
 
+/// How the JSON value that a `Copier` reads contains its messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     /// The top level, whose `kind` and `apiVersion` are written already.
@@ -208,6 +218,7 @@ impl<'de> Visitor<'de> for Copier<'_> {
         {
             output.json.push(b',');
         }
+        // Each item was followed by a comma, so remove the last one.
         output.json.pop_if(|last| *last == b',');
         output.json.push(b']');
         Ok(())
@@ -219,9 +230,11 @@ impl<'de> Visitor<'de> for Copier<'_> {
             message,
             shape,
         } = self;
+        // `Output::of` has already written the document's `{`, `kind` and `apiVersion`.
         if shape != Shape::Document {
             output.json.push(b'{');
         }
+        // The keys of this object that `add_missing` would otherwise add.
         let mut present = Vec::new();
         while let Some(Key(name)) = map.next_key()? {
             if shape == Shape::Document && (name == "kind" || name == "apiVersion") {
@@ -229,6 +242,7 @@ impl<'de> Visitor<'de> for Copier<'_> {
                 continue;
             }
             output.key(&name);
+            // A map's keys are not field names, and each of its values is a message.
             if shape == Shape::Map {
                 map.next_value_seed(Copier {
                     output,
@@ -238,24 +252,26 @@ impl<'de> Visitor<'de> for Copier<'_> {
                 continue;
             }
             let field = field(message, &name);
-            present.extend(
-                field
-                    .filter(|field| field.json_if_unset != JsonIfUnset::Omitted)
-                    .map(|field| field.name),
-            );
+            if let Some(field) = field
+                && field.json_if_unset != JsonIfUnset::Omitted
+            {
+                present.push(field.name);
+            }
             match field.map(|field| (field.form, field.ty)) {
-                Some((form, Type::Message(message))) => {
-                    let shape = if form == Form::Map {
+                // The field holds messages, which may lack keys of their own.
+                Some((form, Type::Message(inner))) => {
+                    let inner_shape = if form == Form::Map {
                         Shape::Map
                     } else {
                         Shape::Message
                     };
                     map.next_value_seed(Copier {
                         output,
-                        message,
-                        shape,
+                        message: inner,
+                        shape: inner_shape,
                     })?;
                 }
+                // Any other field, known or not, is copied unchanged.
                 _ => output
                     .json
                     .extend(map.next_value::<&RawValue>()?.get().as_bytes()),

@@ -1,5 +1,12 @@
 //! Transcodes protobuf to JSON bytes, without building a tree. Unknown fields are skipped, and the
 //! depth and output size are limited.
+//!
+//! A [`Descriptor`] lists a message's fields, each with its number, JSON name, [`Form`] and
+//! [`Type`]. A [`WireValue`] is one occurrence of a field in the input. Three methods recurse:
+//!
+//! 1. `members` reads a message, and groups the values by field.
+//! 2. `field` writes one field by its form: as a single value, a list or a map.
+//! 3. `value` writes one value by its type, and calls `members` for a nested message.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -67,8 +74,9 @@ impl Decoder {
             }
         }
         found.sort_by_key(|(index, _)| *index);
-        for run in found.chunk_by(|a, b| a.0 == b.0) {
-            self.field(&fields[run[0].0], run.iter().map(|(_, value)| *value))?;
+        for occurrences in found.chunk_by(|(one, _), (other, _)| one == other) {
+            let (index, _) = occurrences[0];
+            self.field(&fields[index], occurrences.iter().map(|(_, value)| *value))?;
         }
         self.depth -= 1;
         Ok(())
@@ -80,6 +88,7 @@ impl Decoder {
         mut values: impl DoubleEndedIterator<Item = WireValue<'a>>,
     ) -> Result<(), Error> {
         match (field.form, field.ty) {
+            // An inline message has no key. Its fields become members of the open object.
             (Form::Inline, Type::Message(inner)) => {
                 values.try_for_each(|value| self.members(inner, value.bytes()?))
             }
@@ -119,6 +128,7 @@ impl Decoder {
     ) -> Result<(), Error> {
         self.json.push(b'[');
         for value in values {
+            // Repeated integers may be packed, as consecutive varints in one value.
             if let (Type::Integer, WireValue::Bytes(packed)) = (ty, value) {
                 let mut reader = FieldReader(packed);
                 while !reader.0.is_empty() {
@@ -169,13 +179,17 @@ impl Decoder {
             Type::Time => self.scalar(&format_args!("{:.0}", timestamp(value)?)),
             Type::MicroTime => self.scalar(&format_args!("{:.6}", timestamp(value)?)),
             Type::Raw => {
-                let json = Some(value.text_field(1)?)
-                    .filter(|json| !json.is_empty())
-                    .unwrap_or("null");
+                let json = match value.text_field(1)? {
+                    "" => "null",
+                    text => text,
+                };
+                // Check that the text is exactly one JSON value, so that it cannot add members to
+                // the enclosing object.
                 serde_json::from_str::<IgnoredAny>(json)?;
                 self.json.extend_from_slice(json.as_bytes());
                 Ok(())
             }
+            // `field` is called only to check the wrapper's encoding, as `wrapped_list` requires.
             Type::Strings => value
                 .field(1)
                 .and_then(|_| self.wrapped_list(Type::String, value, 1)),
@@ -187,7 +201,7 @@ impl Decoder {
             }
             Type::SchemaOrArray | Type::SchemaOrStrings => match value.field(1)? {
                 Some(single_schema) => self.value(schema(), single_schema),
-                None => self.scalar(&()),
+                None => self.scalar(&serde_json::Value::Null),
             },
             Type::SchemaOrBool => match value.field(2)? {
                 Some(single_schema) => self.value(schema(), single_schema),

@@ -151,10 +151,15 @@ fn parse(text: &'static str, package: &str, names: &HashMap<&str, Descriptor>) -
         "A" => Type::SchemaOrArray,
         "B" => Type::SchemaOrBool,
         "S" => Type::SchemaOrStrings,
-        _ => Type::Message(*match ty.strip_prefix('m')? {
-            local if local.starts_with('.') => names.get(&*format!("{package}{local}"))?,
-            full => names.get(full)?,
-        }),
+        _ => {
+            let message = ty.strip_prefix('m')?;
+            let descriptor = if message.starts_with('.') {
+                names.get(&*format!("{package}{message}"))?
+            } else {
+                names.get(message)?
+            };
+            Type::Message(*descriptor)
+        }
     };
     let json_if_unset = match parts.next() {
         None => JsonIfUnset::Omitted,

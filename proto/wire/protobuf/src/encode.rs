@@ -6,6 +6,11 @@
 //! Types with a custom JSON form, such as `Quantity`, are small messages in protobuf. The literal
 //! field numbers in this file are those of Kubernetes' `.proto` files. The `SchemaOr*` types occur
 //! in CRDs, and hold either a schema or another kind of value.
+//!
+//! serde_json drives the recursion. It calls the `visit_*` method of a `FieldWriter` that fits the
+//! next JSON value, and that method writes the value by the field's [`Type`]. For an object or a
+//! list, `members` or `items` creates a new `FieldWriter` for each child. A [`Descriptor`] maps a
+//! member's name to its field.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -41,6 +46,7 @@ struct FieldWriter<'a> {
     ty: Type,
 }
 
+/// A JSON key, which is borrowed from the input unless it has escapes.
 #[derive(Deserialize)]
 pub(crate) struct Key<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
@@ -96,16 +102,20 @@ fn member<'de, A: MapAccess<'de>>(
     }
 }
 
+/// Writes each item of a JSON list as one occurrence of the field `number`.
 fn items<'de, A: SeqAccess<'de>>(
     out: &mut Writer,
     number: u32,
     ty: Type,
     list: &mut A,
 ) -> Result<(), A::Error> {
-    while list
-        .next_element_seed(FieldWriter::single(out, number, ty))?
-        .is_some()
-    {}
+    loop {
+        let writer = FieldWriter::single(out, number, ty);
+        let written = list.next_element_seed(writer)?;
+        if written.is_none() {
+            break;
+        }
+    }
     Ok(())
 }
 
@@ -113,7 +123,8 @@ impl<'de> DeserializeSeed<'de> for FieldWriter<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        if !matches!((self.form, self.ty), (Form::Single, Type::Raw)) {
+        let is_raw = matches!((self.form, self.ty), (Form::Single, Type::Raw));
+        if !is_raw {
             return json.deserialize_any(self);
         }
         // A raw type, such as `RawExtension`, is a message whose field 1 holds the JSON text.
@@ -141,6 +152,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
         match self.ty {
             Type::Bool => self.out.integer(self.number, value.into()),
+            // Field 1 is `allows`.
             Type::SchemaOrBool => self
                 .out
                 .message(self.number, |out| out.integer(1, value.into())),
@@ -152,6 +164,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     fn visit_i64<E: de::Error>(self, value: i64) -> Result<(), E> {
         match self.ty {
             Type::Integer => self.out.integer(self.number, value),
+            // Field 2 is `intVal`.
             Type::IntOrString => self.out.message(self.number, |out| out.integer(2, value)),
             Type::Quantity => return self.visit_str(&value.to_string()),
             _ => return self.visit_f64(value as f64),
@@ -208,6 +221,8 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        // A repeated field is written directly. The other list types are wrapper messages, which
+        // hold the items in their field `list_number`.
         let (list_number, ty) = match (self.form, self.ty) {
             (Form::Repeated, ty) => return items(self.out, self.number, ty, &mut list),
             (_, Type::Strings) => (1, Type::String),
@@ -235,6 +250,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
             (_, Type::Message(message)) => {
                 self.out.message(number, |out| members(out, message, map))
             }
+            // Field 1 of these wrappers is the single schema.
             (_, Type::SchemaOrArray | Type::SchemaOrStrings) => self.out.message(number, |out| {
                 out.message(1, |out| members(out, Descriptor::schema(), map))
             }),

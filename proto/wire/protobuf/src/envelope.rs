@@ -1,8 +1,6 @@
 //! Encodes and decodes whole objects, lists and watch events. A *document* is an object in its
 //! envelope: a magic number followed by a `runtime.Unknown`, which has the kind in field 1 and the
 //! object's message in field 2.
-//!
-//! `passes::count` only counts transcodings for tests.
 
 use caravel_codec::passes::{self, Pass};
 use caravel_codec::source::Source;
@@ -154,13 +152,13 @@ impl<'a> List<'a> {
         result
     }
 
-    /// Encodes the bytes that precede the items. `items` is their total length, and `metadata` is
-    /// the list's metadata as JSON.
-    pub fn head(&self, metadata: &[u8], items: usize) -> Result<Vec<u8>, Error> {
+    /// Encodes the bytes that precede the items. `items_length` is their total length, and
+    /// `metadata` is the list's metadata as JSON.
+    pub fn head(&self, metadata: &[u8], items_length: usize) -> Result<Vec<u8>, Error> {
         let (mut out, mut meta) = (Writer::default(), Writer::default());
         encode::message(&mut meta, 1, message_of("v1", "ListMeta")?, metadata)?;
         write_magic_and_kind(&mut out, self.api_version, &format!("{}List", self.kind));
-        out.header(2, meta.0.len() + items);
+        out.header(2, meta.0.len() + items_length);
         out.0.extend(meta.0);
         Ok(out.0)
     }

@@ -5,7 +5,7 @@
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
-use crate::complete::field;
+use crate::complete;
 use crate::descriptor::{Descriptor, Form, JsonIfUnset, Type};
 
 /// Writes the members of one message. It only adds nulls. If Go would write a missing field as a
@@ -22,7 +22,7 @@ impl NullWriter {
     /// Appends a member to the unfinished JSON object at the end of `out`.
     pub fn copy_member(self, member: Node<'_>, out: &mut String) -> Option<()> {
         if (member.is_object() || member.is_array())
-            && let Some(field) = field(self.0, member.key())
+            && let Some(field) = complete::field(self.0, member.key())
             && let Type::Message(inner) = field.ty
         {
             begin_member(out, member.key());

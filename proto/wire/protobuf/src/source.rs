@@ -1,6 +1,16 @@
 //! Presents a protobuf message as a stream of JSON tokens, so that it can be decoded without first
 //! being transcoded to JSON text.
 //!
+//! The decoder alternates between two calls. `key` or `item` reads the next protobuf field, and
+//! stores its value in `pending`. `value` then turns `pending` into a token. If that value is a
+//! message, a map or a list, it is pushed onto the stack `open`, from which later calls read.
+//!
+//! ```text
+//! key()   -> "metadata"   open: [Pod]               pending: the ObjectMeta message
+//! value() -> Object       open: [Pod, ObjectMeta]
+//! key()   -> "name"       open: [Pod, ObjectMeta]   pending: a string
+//! ```
+//!
 //! This source fails on input that Go's encoder never writes, such as a repeated field whose items
 //! are not adjacent. It also fails on the types with a custom JSON form that CRDs and review kinds
 //! contain. The caller then falls back to transcoding, which gives better errors. The caller must
@@ -25,7 +35,7 @@ pub(crate) struct ProtobufSource<'a> {
     open: Vec<(Container, FieldReader<'a>)>,
     /// The value that is emitted next. It is `None` if that value must be read from
     /// `embedded_json`.
-    next: Option<Next<'a>>,
+    pending: Option<Pending<'a>>,
     /// Reads a field whose value is JSON text, such as `fieldsV1`.
     embedded_json: JsonSource<'a>,
 }
@@ -42,7 +52,9 @@ enum Container {
     Map(Type),
 }
 
-enum Next<'a> {
+/// A value that has been found but not emitted. The reader of a list or a map covers exactly the
+/// occurrences of that field.
+enum Pending<'a> {
     Value(Type, WireValue<'a>),
     List(Type, FieldReader<'a>),
     Map(Type, FieldReader<'a>),
@@ -57,17 +69,21 @@ impl<'a> ProtobufSource<'a> {
         Self {
             type_meta: type_meta.into_iter(),
             open: Vec::with_capacity(12),
-            next: Some(Next::Value(Type::Message(message), WireValue::Bytes(bytes))),
+            pending: Some(Pending::Value(
+                Type::Message(message),
+                WireValue::Bytes(bytes),
+            )),
             embedded_json: JsonSource::default(),
         }
     }
 
-    fn set_next(&mut self, ty: Type, value: WireValue<'a>) -> Result<(), Error> {
+    fn set_pending(&mut self, ty: Type, value: WireValue<'a>) -> Result<(), Error> {
         if matches!(ty, Type::Raw) {
+            // Fail if the previous embedded JSON had trailing text, and then start on this one.
             self.embedded_json.end()?;
             self.embedded_json = JsonSource::new(value.text_field(1)?.as_bytes());
         } else {
-            self.next = Some(Next::Value(ty, value));
+            self.pending = Some(Pending::Value(ty, value));
         }
         Ok(())
     }
@@ -87,45 +103,56 @@ impl<'a> ProtobufSource<'a> {
         Ok(())
     }
 
-    fn token(&mut self, next: Next<'a>) -> Result<Token<'a>, Error> {
-        match next {
-            Next::Value(Type::Message(message), value) => {
-                self.open_message(message, value, false)?
+    fn token(&mut self, pending: Pending<'a>) -> Result<Token<'a>, Error> {
+        match pending {
+            Pending::Value(Type::Message(message), value) => {
+                let is_inline = false;
+                self.open_message(message, value, is_inline)?;
+                Ok(Token::Object)
             }
-            Next::Value(ty, value) => return scalar(ty, value),
-            Next::Map(ty, entries) => self.open.push((Container::Map(ty), entries)),
-            Next::List(ty, items) => {
+            Pending::Value(ty, value) => scalar(ty, value),
+            Pending::Map(ty, entries) => {
+                self.open.push((Container::Map(ty), entries));
+                Ok(Token::Object)
+            }
+            Pending::List(ty, items) => {
                 self.open.push((Container::List(ty), items));
-                return Ok(Token::List);
+                Ok(Token::List)
             }
         }
-        Ok(Token::Object)
     }
 
+    /// Advances to the next member of the innermost message or map, and returns its key. The loop
+    /// passes over the fields that have no key in JSON: unknown, omitted and inline ones.
     fn next_key(&mut self) -> Result<Option<&'a str>, Error> {
         if let Some((name, text)) = self.type_meta.next() {
-            self.set_next(Type::String, WireValue::Bytes(text.as_bytes()))?;
+            self.set_pending(Type::String, WireValue::Bytes(text.as_bytes()))?;
             return Ok(Some(name));
         }
         loop {
             let (container, reader) = self.open.last_mut().ok_or(Error::Truncated)?;
-            let from = reader.0;
+            let from_field_start = reader.0;
             let Some((number, value)) = reader.next()? else {
-                match self.open.pop() {
-                    Some((
-                        Container::Message {
-                            is_inline: true, ..
-                        },
-                        _,
-                    )) => continue,
-                    _ => return Ok(None),
+                // The container has ended. After an inline message, the JSON object continues with
+                // the fields of the enclosing message.
+                let is_inline = matches!(
+                    container,
+                    Container::Message {
+                        is_inline: true,
+                        ..
+                    }
+                );
+                self.open.pop();
+                if is_inline {
+                    continue;
                 }
+                return Ok(None);
             };
             let field = match *container {
                 Container::List(_) => return Err(Error::WireType),
                 Container::Map(ty) => {
                     // A map entry has its key in field 1, and its value in field 2.
-                    self.set_next(ty, value.field(2)?.unwrap_or(zero(ty)))?;
+                    self.set_pending(ty, value.field(2)?.unwrap_or(zero(ty)))?;
                     return value.text_field(1).map(Some);
                 }
                 Container::Message {
@@ -137,6 +164,8 @@ impl<'a> ProtobufSource<'a> {
                     else {
                         continue;
                     };
+                    // A second occurrence would repeat a key that has already been emitted. Fields
+                    // from index 127 on share the last bit, which at worst causes the fallback.
                     let bit = 1 << index.min(127);
                     if *seen & bit != 0 {
                         return Err(Error::WireType);
@@ -151,18 +180,21 @@ impl<'a> ProtobufSource<'a> {
                     continue;
                 }
                 (Form::Repeated, ty) => {
-                    self.next = Some(Next::List(ty, adjacent_values(from, reader, number)?))
+                    let items = adjacent_values(from_field_start, reader, number)?;
+                    self.pending = Some(Pending::List(ty, items));
                 }
                 (Form::Map, ty) => {
-                    self.next = Some(Next::Map(ty, adjacent_values(from, reader, number)?))
+                    let entries = adjacent_values(from_field_start, reader, number)?;
+                    self.pending = Some(Pending::Map(ty, entries));
                 }
                 _ if is_omitted(field, value) => continue,
-                (_, ty) => self.set_next(ty, value)?,
+                (_, ty) => self.set_pending(ty, value)?,
             }
             return Ok(Some(field.name));
         }
     }
 
+    /// Advances to the next item of the innermost list, and returns whether there is one.
     fn next_item(&mut self) -> Result<bool, Error> {
         let Some(&mut (Container::List(ty), ref mut reader)) = self.open.last_mut() else {
             return Err(Error::WireType);
@@ -171,7 +203,8 @@ impl<'a> ProtobufSource<'a> {
             self.open.pop();
             return Ok(false);
         };
-        self.set_next(ty, value).map(|()| true)
+        self.set_pending(ty, value)?;
+        Ok(true)
     }
 }
 
@@ -183,7 +216,10 @@ fn adjacent_values<'a>(
     number: u32,
 ) -> Result<FieldReader<'a>, Error> {
     let mut ahead = FieldReader(reader.0);
-    while ahead.next()?.is_some_and(|(next, _)| next == number) {
+    while ahead
+        .next()?
+        .is_some_and(|(following, _)| following == number)
+    {
         reader.0 = ahead.0;
     }
     Ok(FieldReader(&from[..from.len() - reader.0.len()]))
@@ -213,21 +249,21 @@ fn failed(error: Error) -> serde_json::Error {
 
 impl<'a> Source<'a> for ProtobufSource<'a> {
     fn peek(&mut self) -> Peeked {
-        match self.next {
+        match self.pending {
             Some(_) => Peeked::Other,
             None => self.embedded_json.peek(),
         }
     }
 
     fn value(&mut self) -> serde_json::Result<Token<'a>> {
-        match self.next.take() {
-            Some(next) => self.token(next).map_err(failed),
+        match self.pending.take() {
+            Some(pending) => self.token(pending).map_err(failed),
             None => self.embedded_json.value(),
         }
     }
 
     fn skip(&mut self) -> serde_json::Result<()> {
-        match self.next.take() {
+        match self.pending.take() {
             Some(_) => Ok(()),
             None => self.embedded_json.skip(),
         }

@@ -1,6 +1,15 @@
 //! The protobuf wire format: varints and length-delimited fields.
+//!
+//! A varint has seven bits in each byte, lowest first, and the top bit says that another byte
+//! follows. A field starts with a varint tag, `number << 3 | wire type`.
 
 use crate::Error;
+
+// The wire types.
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
 
 /// A field's value before its type is applied.
 #[derive(Clone, Copy)]
@@ -84,20 +93,22 @@ impl<'a> FieldReader<'a> {
             return Ok(None);
         }
         let tag = self.varint()?;
-        // The low three bits are the wire type, and the rest is the field number, which cannot be
-        // 0.
-        let value = match tag & 7 {
-            _ if tag >> 3 == 0 => return Err(Error::WireType),
-            0 => WireValue::Number(self.varint()?),
-            1 => WireValue::Number(self.fixed(8)?),
-            2 => {
+        let (number, wire_type) = (tag >> 3, tag & 0b111);
+        // No field has the number 0.
+        if number == 0 {
+            return Err(Error::WireType);
+        }
+        let value = match wire_type {
+            VARINT => WireValue::Number(self.varint()?),
+            FIXED_64 => WireValue::Number(self.fixed(8)?),
+            LENGTH_DELIMITED => {
                 let length = self.varint()?;
                 WireValue::Bytes(self.take(length)?)
             }
-            5 => WireValue::Number(self.fixed(4)?),
+            FIXED_32 => WireValue::Number(self.fixed(4)?),
             _ => return Err(Error::WireType),
         };
-        Ok(Some((u32::try_from(tag >> 3).unwrap_or(u32::MAX), value)))
+        Ok(Some((u32::try_from(number).unwrap_or(u32::MAX), value)))
     }
 }
 
@@ -119,13 +130,13 @@ impl Writer {
     }
 
     pub(crate) fn double(&mut self, number: u32, value: f64) {
-        self.varint(u64::from(number) << 3 | 1);
+        self.varint(u64::from(number) << 3 | FIXED_64);
         self.0.extend(value.to_le_bytes());
     }
 
     /// Begins a field whose `length` bytes follow.
     pub(crate) fn header(&mut self, number: u32, length: usize) {
-        self.varint(u64::from(number) << 3 | 2);
+        self.varint(u64::from(number) << 3 | LENGTH_DELIMITED);
         self.varint(length as u64);
     }
 
@@ -151,8 +162,11 @@ impl Writer {
             self.0[start - 1] = (end - start) as u8;
             return;
         }
-        // Encode the length at the end of the buffer and copy it out. Then shift the message, put
-        // the length before it, and drop the one byte that is left over.
+        // The length needs `size` bytes, of which one is reserved. With a two-byte length LL:
+        //
+        //   0 message LL    encode the length at the end, and copy it out
+        //   LL message L    shift the message by `size - 1`, and write the length before it
+        //   LL message      drop the one byte that is left over
         self.varint((end - start) as u64);
         let (mut length, size) = ([0; 10], self.0.len() - end);
         length[..size].copy_from_slice(&self.0[end..]);

@@ -2,7 +2,7 @@
 //! documents have the same keys as kube-apiserver's responses.
 //!
 //! `complete_for_storage` completes a document only if every missing key would be `null`. The
-//! column `is_stored_complete` says whether it completes the case's document.
+//! column `is_completed_for_storage` says whether that holds for the case.
 
 use caravel_protobuf::{complete, complete_for_storage, is_complete};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ fn document(api_version: &str, kind: &str, mut members: Value) -> Value {
 
 #[test]
 fn unset_fields_are_written_as_go_writes_them() {
-    for (api_version, kind, given, expected, is_stored_complete) in [
+    for (api_version, kind, given, expected, is_completed_for_storage) in [
         (
             "v1",
             "Event",
@@ -63,6 +63,7 @@ fn unset_fields_are_written_as_go_writes_them() {
                 "status": {"conditions": [{"type": "Ready", "status": "True", "lastProbeTime": null, "lastTransitionTime": null}]}}),
             true,
         ),
+        // A nested key named `kind` and an escaped value are left as they are.
         (
             "v1",
             "ConfigMap",
@@ -84,7 +85,11 @@ fn unset_fields_are_written_as_go_writes_them() {
         let stored = complete_for_storage(given.clone());
         assert_eq!(
             stored,
-            if is_stored_complete { completed } else { given },
+            if is_completed_for_storage {
+                completed
+            } else {
+                given
+            },
             "{kind}"
         );
     }

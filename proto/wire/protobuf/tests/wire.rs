@@ -1,19 +1,46 @@
 //! Tests of exact bytes, derived from the protobuf definitions, and of malformed input.
+//!
+//! In the comments, a number in parentheses is a protobuf field number.
 
 use caravel_protobuf::{Error, from_json, to_json, watch_frame};
 use serde_json::{Value, json};
 
-/// Encodes a length-delimited protobuf field whose content is `parts`.
-fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let (mut out, content) = (Vec::new(), parts.concat());
-    for mut value in [usize::from(number) << 3 | 2, content.len()] {
-        while value >= 0x80 {
-            out.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        out.push(value as u8);
+// Protobuf's wire types.
+const VARINT: usize = 0;
+const LENGTH_DELIMITED: usize = 2;
+
+const MAX_JSON_BYTES: usize = 1 << 20;
+
+/// Encodes a number with seven bits in each byte. The high bit says that another byte follows.
+fn varint(mut value: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
     }
-    [out, content].concat()
+    out.push(value as u8);
+    out
+}
+
+/// Encodes the start of a field.
+fn tag(number: u8, wire_type: usize) -> Vec<u8> {
+    varint((usize::from(number) << 3) | wire_type)
+}
+
+/// Encodes a field whose content is an integer or a boolean.
+fn varint_field(number: u8, value: usize) -> Vec<u8> {
+    [tag(number, VARINT), varint(value)].concat()
+}
+
+/// Encodes a length-delimited field whose content is `parts`.
+fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    [
+        tag(number, LENGTH_DELIMITED),
+        varint(content.len()),
+        content,
+    ]
+    .concat()
 }
 
 /// Wraps the fields of an object in Kubernetes' protobuf envelope.
@@ -28,14 +55,16 @@ fn document(api_version: &str, kind: &str, object: &[&[u8]]) -> Vec<u8> {
     [b"k8s\0".to_vec(), type_meta, field(2, object)].concat()
 }
 
-fn decoded(document: &[u8]) -> Result<Value, Error> {
-    to_json(document, 1 << 20).map(|json| serde_json::from_slice(&json).unwrap())
+fn decoded(bytes: &[u8]) -> Result<Value, Error> {
+    to_json(bytes, MAX_JSON_BYTES).map(|json| serde_json::from_slice(&json).unwrap())
 }
 
 #[test]
 fn objects_and_watch_frames_have_upstreams_bytes() {
     let value = "v".repeat(20_000);
     let json = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"k": value}, "immutable": null, "future": [1]}).to_string();
+    // Only `data` (2) is encoded, as a map entry with its key and its value. The null and the
+    // unknown member are dropped. The long value needs lengths of several bytes.
     let expected = document(
         "v1",
         "ConfigMap",
@@ -45,6 +74,7 @@ fn objects_and_watch_frames_have_upstreams_bytes() {
         )],
     );
     assert_eq!(from_json(json.as_bytes()).unwrap(), expected);
+    // A watch frame has a length, the event's type (1), and a wrapper (2) around the document.
     let event = [field(1, &[b"ADDED"]), field(2, &[&field(1, &[&expected])])].concat();
     let frame = [&(event.len() as u32).to_be_bytes()[..], &event].concat();
     assert_eq!(watch_frame("ADDED", json.as_bytes()).unwrap(), frame);
@@ -52,7 +82,6 @@ fn objects_and_watch_frames_have_upstreams_bytes() {
 
 #[test]
 fn zero_values_are_omitted_as_go_omits_them() {
-    // The numbers in parentheses are protobuf field numbers.
     // A name (1), an empty namespace (3), an empty creationTimestamp (8), and a deletionTimestamp
     // (9) of 0 seconds.
     let metadata = field(
@@ -61,18 +90,22 @@ fn zero_values_are_omitted_as_go_omits_them() {
             &field(1, &[b"p"]),
             &field(3, &[]),
             &field(8, &[]),
-            &field(9, &[b"\x08\0"]),
+            &field(9, &[&varint_field(1, 0)]),
         ],
     );
     // A securityContext (14) with supplementalGroups (4), first unpacked and then packed.
-    let groups = field(14, &[b"\x20\x01", &field(4, &[b"\x02\x03"])]);
-    // Two containers (2), an unknown field (200), and as raw bytes a terminationGracePeriodSeconds
-    // (4) of 0 and a hostNetwork (11) of false.
+    let groups = field(
+        14,
+        &[&varint_field(4, 1), &field(4, &[&varint(2), &varint(3)])],
+    );
+    // Two containers (2), an unknown field (200), a terminationGracePeriodSeconds (4) of 0, and a
+    // hostNetwork (11) of false.
     let spec = field(
         2,
         &[
             &field(2, &[&field(1, &[b"a"])]),
-            b"\x20\0\x58\0",
+            &varint_field(4, 0),
+            &varint_field(11, 0),
             &groups,
             &field(2, &[]),
             &field(200, &[]),
@@ -115,33 +148,36 @@ fn broken_documents_are_refused() {
     let config_map = |object: &[u8]| document("v1", "ConfigMap", &[object]);
     // Field 28 of a schema is `not`, which holds another schema.
     let deep = (0..200).fold(Vec::new(), |inner, _| field(28, &[&inner]));
-    // In raw bytes, the first is a tag: 10 is field 1 with a length, and 8 is field 1 as a varint.
-    for (document, error) in [
+    // The high bit of the length's only byte promises another byte.
+    let cut_off_length = [tag(1, LENGTH_DELIMITED), vec![0xc8]].concat();
+    let too_many_seconds = varint_field(1, (1 << 49) - 1);
+    for (bytes, error) in [
         (b"{}".to_vec(), Error::Magic),
         (document("v1", "Nothing", &[]), unknown("v1", "Nothing")),
         (
             document("apps.example.com/v1", "Deployment", &[]),
             unknown("apps.example.com/v1", "Deployment"),
         ),
-        (config_map(&[10, 200]), Error::Truncated),
+        // A varint is cut off, or is longer than ten bytes.
+        (config_map(&cut_off_length), Error::Truncated),
         (config_map(&[0xff; 11]), Error::Truncated),
-        (config_map(&[8, 1]), Error::WireType),
-        (config_map(&[0, 0]), Error::WireType),
+        // The metadata (1) is a number, or a field has the number 0.
+        (config_map(&varint_field(1, 1)), Error::WireType),
+        (config_map(&varint_field(0, 0)), Error::WireType),
+        // The metadata's name (1) is not UTF-8, or its creationTimestamp (8) is out of range.
         (config_map(&field(1, &[&field(1, &[b"\xff"])])), Error::Utf8),
         (
-            config_map(&field(
-                1,
-                &[&field(8, &[b"\x08\xff\xff\xff\xff\xff\xff\x7f"])],
-            )),
+            config_map(&field(1, &[&field(8, &[&too_many_seconds])])),
             Error::Time,
         ),
+        // The empty entries of `data` (2) expand to more than `MAX_JSON_BYTES`.
         (config_map(&field(2, &[]).repeat(200_000)), Error::TooLarge),
         (
             document("apiextensions.k8s.io/v1", "JSONSchemaProps", &[&deep]),
             Error::TooDeep,
         ),
     ] {
-        assert_eq!(decoded(&document), Err(error));
+        assert_eq!(decoded(&bytes), Err(error));
     }
     // The raw JSON in `data` tries to add a member to the enclosing object.
     let injected = field(2, &[&field(1, &[br#"1,"revision":2"#])]);
