@@ -88,14 +88,12 @@ impl<'a> Events<'a> {
         let mut problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
         // The parser may report the problem a line late, so also look for an invisible character in
         // the line where the enclosing construct began.
-        let marks = [parser.problem_mark, parser.context_mark]
-            .map(|mark| self.input.lines().nth(mark.line as usize));
-        problem.extend(
-            marks
-                .into_iter()
-                .flatten()
-                .find_map(invisible_character_hint),
-        );
+        let suspect_lines = [parser.problem_mark, parser.context_mark].into_iter();
+        let mut suspect_lines =
+            suspect_lines.filter_map(|mark| self.input.lines().nth(mark.line as usize));
+        if let Some(hint) = suspect_lines.find_map(invisible_character_hint) {
+            problem.push_str(hint);
+        }
         match context {
             _ if parser.error == sys::YAML_READER_ERROR => {
                 Error::new(format_args!("{problem} at byte {}", parser.problem_offset))

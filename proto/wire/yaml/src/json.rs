@@ -34,7 +34,11 @@ pub fn to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<u8>, Error> {
 pub fn documents_to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<Vec<u8>>, Error> {
     let text = decode(yaml)?;
     let mut tree = Tree::new(&text)?;
-    std::iter::from_fn(|| next_document_to_json(&mut tree, is_string).transpose()).collect()
+    let mut documents = Vec::new();
+    while let Some(json) = next_document_to_json(&mut tree, is_string)? {
+        documents.push(json);
+    }
+    Ok(documents)
 }
 
 fn next_document_to_json(
@@ -50,7 +54,7 @@ fn next_document_to_json(
         path: Vec::new(),
         json: Vec::new(),
     };
-    writer.node(root)?;
+    writer.write_node(root)?;
     Ok(Some(writer.json))
 }
 
@@ -62,50 +66,56 @@ struct Writer<'a, 'input> {
 }
 
 impl<'a> Writer<'a, '_> {
-    fn node(&mut self, node: Node) -> Result<(), Error> {
+    fn write_node(&mut self, node: Node) -> Result<(), Error> {
         let tree = self.tree;
         match node.kind {
             Kind::Sequence => {
                 let items = tree.children(node).iter().map(|item| (Step::Item, *item));
-                self.collection(*b"[]", items)
+                self.write_collection(b'[', items, b']')
             }
             Kind::Mapping => {
                 let mut entries = Vec::new();
                 tree.entries(node, &mut entries)?;
+                // The members are sorted by name, and the last of several equal names wins.
                 let mut members = BTreeMap::new();
                 for [name, value] in entries {
                     members.insert(key(tree, name), value);
                 }
-                let members = members.into_iter();
-                self.collection(*b"{}", members.map(|(key, value)| (Step::Key(key), value)))
+                let children = members
+                    .into_iter()
+                    .map(|(name, value)| (Step::Key(name), value));
+                self.write_collection(b'{', children, b'}')
             }
-            Kind::Plain | Kind::String => self.scalar(node).map_err(|e| e.at(node.position)),
+            Kind::Plain | Kind::String => self
+                .write_scalar(node)
+                .map_err(|error| error.at(node.position)),
         }
     }
 
-    fn collection(
+    fn write_collection(
         &mut self,
-        [open, close]: [u8; 2],
+        open: u8,
         children: impl Iterator<Item = (Step<'a>, Node)>,
+        close: u8,
     ) -> Result<(), Error> {
         self.json.push(open);
         for (index, (step, child)) in children.enumerate() {
             if index > 0 {
                 self.json.push(b',');
             }
-            if let Step::Key(key) = &step {
-                self.write_value(key)?;
+            if let Step::Key(name) = &step {
+                self.write_value(name)?;
                 self.json.push(b':');
             }
             self.path.push(step);
-            self.node(child)?;
+            self.write_node(child)?;
             self.path.pop();
         }
         self.json.push(close);
         Ok(())
     }
 
-    fn scalar(&mut self, node: Node) -> Result<(), Error> {
+    fn write_scalar(&mut self, node: Node) -> Result<(), Error> {
         let text = self.tree.text(node).unwrap_or_default();
         match self.tree.value(node).unwrap_or(Scalar::Null) {
             Scalar::String(text) => self.write_value(text),
@@ -146,11 +156,12 @@ pub(crate) fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
 /// and below 0.0001.
 fn float_key(value: f32) -> String {
     let scientific = format!("{value:e}");
-    let parts = scientific.split_once('e');
-    match parts.and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
-        Some((digits, exponent)) if !(-4..6).contains(&exponent) => {
-            format!("{digits}e{exponent:+03}")
-        }
-        _ => value.to_string(),
+    if let Some((digits, exponent_text)) = scientific.split_once('e')
+        && let Ok(exponent) = exponent_text.parse::<i32>()
+        && !(-4..6).contains(&exponent)
+    {
+        // The exponent has a sign and at least two digits, as in `1e+06`.
+        return format!("{digits}e{exponent:+03}");
     }
+    value.to_string()
 }

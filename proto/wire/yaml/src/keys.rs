@@ -34,10 +34,13 @@ pub fn duplicate_keys(yaml: &[u8]) -> Vec<String> {
     check_keys(yaml).duplicate
 }
 
+/// Walks every mapping in the first `documents` documents, with `pending` as the stack of nodes to
+/// visit. The warnings are collected as `(line, text)` in sets, which sorts them and removes the
+/// repeats that aliases cause.
 fn check(yaml: &[u8], documents: usize) -> Option<KeyWarnings> {
     let text = decode(yaml).ok()?;
     let mut tree = Tree::new(&text).ok()?;
-    let roots = std::iter::from_fn(|| tree.next_document().ok()?);
+    let roots = std::iter::from_fn(|| tree.next_document().ok().flatten());
     let mut pending = Vec::from_iter(roots.take(documents));
     let mut duplicate = BTreeSet::new();
     let mut converted = BTreeSet::new();
@@ -47,6 +50,7 @@ fn check(yaml: &[u8], documents: usize) -> Option<KeyWarnings> {
             continue;
         }
         let mut seen = BTreeSet::new();
+        // A mapping's children alternate between keys and values.
         for &[name, value] in tree.children(node).as_chunks::<2>().0 {
             let line = name.position.line;
             let written = tree.text(name).unwrap_or_default();
@@ -57,8 +61,9 @@ fn check(yaml: &[u8], documents: usize) -> Option<KeyWarnings> {
                     format!("{written:.256} is read as {json_key:?}; quote it to keep it"),
                 ));
             }
-            if json_key != "<<" && !seen.insert(json_key.clone()) && duplicate.len() < MAX_WARNINGS
-            {
+            // The merge key `<<` may occur several times.
+            let is_duplicate = json_key != "<<" && !seen.insert(json_key.clone());
+            if is_duplicate && duplicate.len() < MAX_WARNINGS {
                 let json_key = String::from_iter(json_key.chars().take(256));
                 duplicate.insert((line, format!("{json_key:?} already set in map")));
             }

@@ -23,7 +23,7 @@ pub fn boolean(text: &str) -> Option<bool> {
 }
 
 pub(crate) fn resolve(text: &str) -> Scalar<'_> {
-    let special = match text {
+    let non_string = match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Scalar::Null),
         ".nan" | ".NaN" | ".NAN" => Some(Scalar::Float(f64::NAN)),
         ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => {
@@ -37,7 +37,7 @@ pub(crate) fn resolve(text: &str) -> Scalar<'_> {
         }
         _ => boolean(text).map(Scalar::Bool),
     };
-    special.unwrap_or(Scalar::String(text))
+    non_string.unwrap_or(Scalar::String(text))
 }
 
 /// Whether YAML 1.2 reads this scalar as a string although YAML 1.1 does not, such as `no`, `0123`,
@@ -73,8 +73,12 @@ fn integer(text: &str) -> Option<Scalar<'static>> {
     if digits.starts_with('+') {
         return None;
     }
-    let size = i128::from(u64::from_str_radix(digits, radix).ok()?);
-    let value = if text.starts_with('-') { -size } else { size };
+    let magnitude = i128::from(u64::from_str_radix(digits, radix).ok()?);
+    let value = if text.starts_with('-') {
+        -magnitude
+    } else {
+        magnitude
+    };
     (value >= i128::from(i64::MIN)).then_some(Scalar::Int(value))
 }
 

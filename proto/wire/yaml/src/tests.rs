@@ -9,10 +9,13 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Parses YAML as for an API request. The second argument of `to_json` says which paths are string
-/// fields, and this function declares none.
+fn no_string_fields(_: &[Step<'_>]) -> bool {
+    false
+}
+
+/// Parses YAML as for an API request.
 fn read(yaml: impl AsRef<[u8]>) -> Result<Value, String> {
-    let json = to_json(yaml.as_ref(), &|_| false).map_err(|error| error.to_string())?;
+    let json = to_json(yaml.as_ref(), &no_string_fields).map_err(|error| error.to_string())?;
     Ok(serde_json::from_slice(&json).unwrap())
 }
 
@@ -112,8 +115,8 @@ fn malformed_yaml_and_excessive_aliasing_or_nesting_are_rejected() {
     }
     // The limit on alias expansion applies to all documents together.
     let document = format!("---\n- &a {}\n{}", "x".repeat(1000), "- *a\n".repeat(200));
-    assert!(documents_to_json(document.as_bytes(), &|_| false).is_ok());
-    assert!(documents_to_json(document.repeat(5).as_bytes(), &|_| false).is_err());
+    assert!(documents_to_json(document.as_bytes(), &no_string_fields).is_ok());
+    assert!(documents_to_json(document.repeat(5).as_bytes(), &no_string_fields).is_err());
 }
 
 #[test]

@@ -68,8 +68,11 @@ struct OpenCollection {
 }
 
 pub(crate) struct Tree<'a> {
+    /// The parser, which yields scalars, aliases, and the starts and ends of collections.
     events: Events<'a>,
+    /// The text of all scalars, concatenated.
     text: String,
+    /// The children of all finished collections. Those of one collection are adjacent.
     children: Vec<Node>,
     alias_limit: usize,
     /// The bytes that aliases have expanded to so far.
@@ -92,6 +95,9 @@ impl<'a> Tree<'a> {
     }
 
     /// The root of the next document that is not empty.
+    ///
+    /// The start of a collection is pushed onto the stack `open`. A scalar, an alias or the end of
+    /// a collection yields a finished node, which becomes a child of the innermost open collection.
     pub(crate) fn next_document(&mut self) -> Result<Option<Node>, Error> {
         let mut anchors: HashMap<String, (Node, Extent)> = HashMap::new();
         let mut open: Vec<OpenCollection> = Vec::new();
@@ -100,6 +106,7 @@ impl<'a> Tree<'a> {
             let (event, at) = self.events.next()?;
             let (node, extent, anchor) = match event {
                 Event::StreamEnd => break,
+                // After an empty document, the loop goes on to the next document.
                 Event::DocumentEnd if root.is_some() => break,
                 Event::SequenceStart(anchor) => {
                     open.push(OpenCollection::new(Kind::Sequence, at, anchor));
@@ -155,6 +162,7 @@ impl<'a> Tree<'a> {
                     parent.extent.bytes += extent.bytes;
                     parent.extent.depth = parent.extent.depth.max(extent.depth + 1);
                 }
+                // The node is the root. A document whose root is null counts as empty.
                 None => root = Some(node).filter(|node| !self.is_null(*node)),
             }
         }
@@ -172,6 +180,8 @@ impl<'a> Tree<'a> {
         )))
     }
 
+    /// Stores a scalar's text, and returns its node. `plain` means that the scalar is unquoted and
+    /// not a block. The parser expands a tag such as `!!int` to `tag:yaml.org,2002:int`.
     fn scalar(
         &mut self,
         text: &str,
@@ -184,6 +194,7 @@ impl<'a> Tree<'a> {
         let mut text = std::borrow::Cow::Borrowed(text);
         let kind = match name {
             None if tag.is_none() && plain => Kind::Plain,
+            // The text must have the tag's type, and is then read as if it were unquoted.
             Some(name @ ("null" | "bool" | "int" | "float" | "merge")) => {
                 match (name, resolve(&text)) {
                     ("null", Scalar::Null)
@@ -201,6 +212,7 @@ impl<'a> Tree<'a> {
                 text = String::from_utf8_lossy(&bytes).into_owned().into();
                 Kind::String
             }
+            // The scalar is quoted or a block, or has `!!str` or an unknown tag.
             _ => Kind::String,
         };
         self.text.push_str(&text);
@@ -255,6 +267,8 @@ impl<'a> Tree<'a> {
                     continue;
                 }
             }
+            // The key is `<<`, and its value is a mapping or a list of mappings. In `<<: [*a, *b]`,
+            // `a` takes precedence, so the list is appended in reverse.
             let sources = match value.kind {
                 Kind::Sequence => self.children(value),
                 _ => std::slice::from_ref(&value),

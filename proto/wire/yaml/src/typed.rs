@@ -30,6 +30,9 @@ pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     T::deserialize(Reader { tree: &tree, node }).map_err(|error| error.at(node.position))
 }
 
+/// The deserializer of one node of the parsed document. Most `deserialize_*` methods handle null
+/// and the type that they expect. They pass any other node to `resolved`, so that the visitor can
+/// accept it or report the wrong type.
 #[derive(Clone, Copy)]
 struct Reader<'a, 'input> {
     tree: &'a Tree<'input>,
@@ -37,6 +40,7 @@ struct Reader<'a, 'input> {
 }
 
 impl Reader<'_, '_> {
+    /// Deserializes a child `node`, and adds its position to an error.
     fn read<'de, S: DeserializeSeed<'de>>(self, node: Node, seed: S) -> Result<S::Value, Error> {
         seed.deserialize(Reader { node, ..self })
             .map_err(|error| error.at(node.position))
@@ -60,12 +64,14 @@ impl Reader<'_, '_> {
             },
             Some(Scalar::Float(value)) => visitor.visit_f64(value),
             Some(Scalar::String(text)) => visitor.visit_str(text),
+            // The node is not a scalar.
             None if self.node.kind == Kind::Sequence => self.deserialize_seq(visitor),
             None => self.deserialize_map(visitor),
         }
     }
 }
 
+/// Implements each listed method as a call of the method before the colon.
 macro_rules! forward {
     ($to:ident: $($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -115,7 +121,11 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         if self.node.kind != Kind::Sequence && !self.tree.is_null(self.node) {
             return self.resolved(visitor);
         }
-        visitor.visit_seq(Items(self, 0))
+        // A null has no children, and so is read as an empty list.
+        visitor.visit_seq(Items {
+            list: self,
+            next_index: 0,
+        })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -127,6 +137,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         }
         let mut entries = Vec::new();
         let has_merge_key = self.tree.entries(self.node, &mut entries)?;
+        // `Members` pops the entries from the end.
         entries.reverse();
         // The entries that a merge key (`<<`) brings in may be overridden, so keep only the last
         // entry of each key. Without a merge key, the Rust type decides whether a key may repeat.
@@ -134,7 +145,10 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
             let mut seen = HashSet::new();
             entries.retain(|[key, _]| seen.insert(self.tree.text(*key)));
         }
-        visitor.visit_map(Members(self, entries))
+        visitor.visit_map(Members {
+            mapping: self,
+            remaining: entries,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -168,7 +182,10 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
 }
 
 /// A sequence and the index of its next item.
-struct Items<'a, 'input>(Reader<'a, 'input>, usize);
+struct Items<'a, 'input> {
+    list: Reader<'a, 'input>,
+    next_index: usize,
+}
 
 impl<'de> SeqAccess<'de> for Items<'_, '_> {
     type Error = Error;
@@ -177,8 +194,9 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        let Self(list, index) = *self;
-        self.1 += 1;
+        let list = self.list;
+        let index = self.next_index;
+        self.next_index += 1;
         let item = list.tree.children(list.node).get(index);
         item.map(|item| list.read(*item, seed))
             .transpose()
@@ -187,7 +205,10 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
 }
 
 /// A mapping and its remaining entries, in reverse order.
-struct Members<'a, 'input>(Reader<'a, 'input>, Vec<[Node; 2]>);
+struct Members<'a, 'input> {
+    mapping: Reader<'a, 'input>,
+    remaining: Vec<[Node; 2]>,
+}
 
 impl<'de> MapAccess<'de> for Members<'_, '_> {
     type Error = Error;
@@ -196,17 +217,19 @@ impl<'de> MapAccess<'de> for Members<'_, '_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        let entry = self.1.last();
-        entry.map(|[key, _]| self.0.read(*key, seed)).transpose()
+        let entry = self.remaining.last();
+        entry
+            .map(|[key, _]| self.mapping.read(*key, seed))
+            .transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         let [key, value] = self
-            .1
+            .remaining
             .pop()
             .ok_or_else(|| Error::new("value without key"))?;
-        let key = self.0.tree.text(key).unwrap_or_default();
-        self.0
+        let key = self.mapping.tree.text(key).unwrap_or_default();
+        self.mapping
             .read(value, seed)
             .map_err(|error| error.prepend_path(key))
     }

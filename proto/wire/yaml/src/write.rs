@@ -1,5 +1,10 @@
 //! Writes JSON values as YAML, laid out as kubectl prints it. A string is quoted wherever a YAML
 //! 1.1 or 1.2 reader could take it for another type.
+//!
+//! `write_block` writes one item or member on each line, and calls itself for the children. It
+//! leaves empty and very deep collections to `write_flow`, which writes `[a, b]` or `{a: b}`. A
+//! string is written as a `|` block, unquoted or in double quotes, whichever is the first that
+//! preserves it.
 
 use std::fmt::Write as _;
 
@@ -38,19 +43,26 @@ fn write_block(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Array(items) if is_block_collection(value, indent) => {
             for (index, item) in items.iter().enumerate() {
-                pad(out, if index > 0 { indent } else { 0 });
+                if index > 0 {
+                    pad(out, indent);
+                }
                 out.push_str("- ");
                 write_block(out, item, indent + 2);
             }
         }
         Value::Object(members) if is_block_collection(value, indent) => {
             for (index, (name, member)) in members.iter().enumerate() {
-                pad(out, if index > 0 { indent } else { 0 });
-                if write_key(out, name, write_string) {
+                if index > 0 {
+                    pad(out, indent);
+                }
+                let is_explicit_key = write_key(out, name, write_string);
+                // After `? KEY`, the colon must start a new line.
+                if is_explicit_key {
                     out.push('\n');
                     pad(out, indent);
                 }
                 out.push(':');
+                // As in kubectl's output, a list is not indented below its key.
                 let inner = indent + if member.is_array() { 0 } else { 2 };
                 if is_block_collection(member, inner) {
                     out.push('\n');
@@ -61,10 +73,14 @@ fn write_block(out: &mut String, value: &Value, indent: usize) {
                 write_block(out, member, inner);
             }
         }
+        // The lines of a `|` block need indentation, which a top-level string does not have.
         Value::String(text) if indent > 0 && fits_literal_block(text) => {
+            // `|` keeps the final line break, and `|-` drops it.
             out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
             for line in text.lines() {
-                pad(out, if line.is_empty() { 0 } else { indent });
+                if !line.is_empty() {
+                    pad(out, indent);
+                }
                 out.push_str(line);
                 out.push('\n');
             }
@@ -136,23 +152,34 @@ fn fits_literal_block(text: &str) -> bool {
 }
 
 fn write_string(out: &mut String, text: &str) {
-    // Other YAML readers take these for timestamps, base 60 numbers or very large numbers, even
-    // where this crate reads a string. So they are quoted.
-    let numeric = text.starts_with(|c: char| c.is_ascii_digit())
-        && (text.contains(':') || text.get(4..5) == Some("-") || text.starts_with("0x"))
-        || text.parse::<f64>().is_ok();
-    // `resolve` returns the type that this crate's reader would give the unquoted text.
-    let plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/' || c == '_')
+    // Unquoted text must not contain YAML syntax, and must resolve to a string when it is read.
+    let reads_back_unquoted = text
+        .starts_with(|c: char| c.is_alphanumeric() || c == '/' || c == '_')
         && !text.ends_with([' ', ':'])
         && !text.contains(": ")
         && !text.contains(" #")
         && text.chars().all(is_printable)
         && matches!(resolve(text), Scalar::String(_));
-    if plain && !numeric {
+    if reads_back_unquoted && !may_be_misread(text) {
         out.push_str(text);
     } else {
         write_quoted(out, text);
     }
+}
+
+/// Whether other YAML readers may take the text for a number or a timestamp, even where this crate
+/// reads a string.
+fn may_be_misread(text: &str) -> bool {
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        let is_base_60 = text.contains(':'); // 12:30
+        let is_date = text.get(4..5) == Some("-"); // 2001-01-01
+        let is_hexadecimal = text.starts_with("0x");
+        if is_base_60 || is_date || is_hexadecimal {
+            return true;
+        }
+    }
+    // This includes numbers that are too large, such as `1e999`.
+    text.parse::<f64>().is_ok()
 }
 
 fn write_quoted(out: &mut String, text: &str) {
@@ -164,7 +191,9 @@ fn write_quoted(out: &mut String, text: &str) {
             '\t' => out.push_str("\\t"),
             _ if is_printable(c) => out.push(c),
             // Writing to a String cannot fail.
-            _ => _ = write!(out, "\\u{:04x}", u32::from(c)),
+            _ => {
+                let _ = write!(out, "\\u{:04x}", u32::from(c));
+            }
         }
     }
     out.push('"');
