@@ -84,10 +84,11 @@ enum Workload {
 
 pub async fn run(args: Args) -> Result<()> {
     caravel_client::connect::install_crypto();
-    let figures = tokio::time::timeout(DEADLINE, Box::pin(measure(args)))
+    let outcome = tokio::time::timeout(DEADLINE, Box::pin(measure(args)))
         .await
-        .with_context(|| format!("the workload did not finish in {DEADLINE:?}"))??;
-    println!("{figures}");
+        .with_context(|| format!("the workload did not finish in {DEADLINE:?}"))?;
+    let measurements = outcome?;
+    println!("{measurements}");
     Ok(())
 }
 

@@ -60,7 +60,7 @@ pub async fn run(mut args: Args) -> Result<()> {
         };
         api.create(PODS, 2 * args.nodes, victim).await?;
     }
-    let bound = api
+    let bindings = api
         .watch_bound_pod_names()
         .await?
         .take(args.pods)
@@ -73,10 +73,10 @@ pub async fn run(mut args: Args) -> Result<()> {
             .await
             .map(|()| rate())
     };
-    let (created, ()) = tokio::try_join!(create, bound.try_collect())?;
+    let (creation_rate, ()) = tokio::try_join!(create, bindings.try_collect())?;
     println!(
         "{}",
-        json!({"bound_per_s": rate(), "created_per_s": created, "cpu": meter.per_operation(args.pods)?})
+        json!({"bound_per_s": rate(), "created_per_s": creation_rate, "cpu": meter.per_operation(args.pods)?})
     );
     Ok(())
 }

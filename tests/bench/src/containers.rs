@@ -48,16 +48,16 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         cgroup_parent: cgroup.clone(),
     };
     let shims = Shims::open(config).await?;
-    let mut sandboxes = Vec::new();
+    let mut sandbox_times = Vec::new();
     for _ in 0..args.count {
         let begun = Instant::now();
         shims.create_sandbox(sandbox()).await?;
-        sandboxes.push(begun.elapsed());
+        sandbox_times.push(begun.elapsed());
         shims.remove_sandbox(POD).await?;
     }
     shims.create_sandbox(sandbox()).await?;
     for engine in &args.engines {
-        bundle(engine, &args.rootfs, &args.work.join(engine))?;
+        write_bundle(engine, &args.rootfs, &args.work.join(engine))?;
     }
     let mut ours = Vec::new();
     let mut theirs = vec![Vec::new(); args.engines.len()];
@@ -75,7 +75,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     remove_cgroups(&cgroup);
     result?;
     let mut figures = Map::new();
-    figures.insert("sandbox".into(), summary(sandboxes));
+    figures.insert("sandbox".into(), summary(sandbox_times));
     figures.insert("caravel".into(), summary(ours));
     for (engine, times) in args.engines.iter().zip(theirs) {
         figures.insert(engine.clone(), summary(times));
@@ -115,7 +115,7 @@ async fn time_shim_start(shims: &Arc<Shims>, rootfs: &Path, n: usize) -> anyhow:
 
 /// Writes the engine's default OCI bundle to `dir`, changed to run `command()` in `rootfs` without
 /// a terminal.
-fn bundle(engine: &str, rootfs: &Path, dir: &Path) -> anyhow::Result<()> {
+fn write_bundle(engine: &str, rootfs: &Path, dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
     let status = Command::new(engine).arg("spec").current_dir(dir).status();
     if !status

@@ -46,7 +46,7 @@ impl Meter<'_> {
     /// part of `server_us`.
     pub fn per_operation(&self, operations: usize) -> Result<Value> {
         let now = self.control_plane.start_cpu_meter()?;
-        // Convert to microseconds per operation, rounded to two decimals.
+        // Round to hundredths of a microsecond, of which a second has 1e8.
         let each = |used: Duration| (used.as_secs_f64() * 1e8 / operations as f64).round() / 100.0;
         Ok(json!({
             "server_us": each(now.server.total.saturating_sub(self.server.total)),

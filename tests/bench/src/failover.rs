@@ -72,10 +72,8 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     };
     let took = timeout(TIMEOUT, accepted).await;
     let took = took.context("no put is accepted after the leader was killed")?;
-    println!(
-        "{}",
-        json!({"ms": (took.as_secs_f64() * 1e4).round() / 10.0})
-    );
+    let tenths_of_ms = (took.as_secs_f64() * 1e4).round();
+    println!("{}", json!({"ms": tenths_of_ms / 10.0}));
     Ok(())
 }
 

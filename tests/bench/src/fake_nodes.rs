@@ -122,6 +122,7 @@ async fn answer(stream: TcpStream, acceptor: TlsAcceptor, node: usize, pods: usi
 fn metrics_text(node: usize, pods: usize) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now = now.unwrap_or(Duration::ZERO);
+    // The CPU counters grow with the clock. The modulus keeps them small.
     let (seconds, at) = (now.as_secs_f64() % 1e7, now.as_millis());
     let mut text = String::with_capacity(pods * 700);
     let families = [
@@ -131,24 +132,27 @@ fn metrics_text(node: usize, pods: usize) -> String {
         "pod_cpu_usage_seconds_total",
         "pod_memory_working_set_bytes",
     ];
-    for (index, family) in families.iter().enumerate() {
+    for family in families {
         let _ = writeln!(text, "# HELP {family} [STABLE] x\n# TYPE {family} gauge");
         for pod in 0..pods {
-            // The first three families are per container.
-            let container = if index < 3 { "container=\"main\"," } else { "" };
+            let container = if family.starts_with("container_") {
+                "container=\"main\","
+            } else {
+                ""
+            };
             let labels = format!(
                 "{container}namespace=\"ns-{}\",pod=\"pod-{node}-{pod}\"",
                 pod % 10
             );
-            let _ = match index {
-                // CPU usage.
-                0 | 3 => writeln!(
+            let _ = match family {
+                "container_cpu_usage_seconds_total" | "pod_cpu_usage_seconds_total" => writeln!(
                     text,
                     "{family}{{{labels}}} {:.9} {at}",
                     seconds * pod_millicores(pod) as f64 / 1000.0
                 ),
-                // Start time.
-                2 => writeln!(text, "{family}{{{labels}}} 1000.000000000"),
+                "container_start_time_seconds" => {
+                    writeln!(text, "{family}{{{labels}}} 1000.000000000")
+                }
                 // Memory.
                 _ => writeln!(text, "{family}{{{labels}}} {} {at}", 4096 * (1000 + pod)),
             };

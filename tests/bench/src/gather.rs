@@ -39,7 +39,7 @@ pub async fn run(args: Args) -> Result<()> {
     let (usages, progress) = (Arc::new(Usages::default()), Arc::new(Progress::default()));
     let gatherer = Gatherer {
         readings: vec![usages.clone()],
-        dialer: caravel_gather::Dialer::new(client(&SharedFiles::in_directory(&args.dir))?),
+        dialer: caravel_gather::Dialer::new(tls_config(&SharedFiles::in_directory(&args.dir))?),
         progress: progress.clone(),
         extra_round: Arc::default(),
         listener: None,
@@ -96,7 +96,7 @@ fn nodes(dir: &Path) -> Result<Vec<Node>> {
     nodes.collect()
 }
 
-fn client(shared: &SharedFiles) -> Result<Arc<rustls::ClientConfig>> {
+fn tls_config(shared: &SharedFiles) -> Result<Arc<rustls::ClientConfig>> {
     let read = |path| std::fs::read_to_string(path).context("read the certificates");
     let mut roots = RootCertStore::empty();
     for ca in certificate::parse_pem(&read(&shared.ca)?) {
@@ -130,8 +130,9 @@ fn count_accurate(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize
             let namespace = format!("ns-{}", pod % 10);
             let containers = window.pod(&namespace, &format!("pod-{index}-{pod}"));
             let used = containers.and_then(|containers| Some(containers.first()?.usage.cpu_nanos));
-            let (used, load) = (used.unwrap_or(0) as f64 / 1e6, pod_millicores(pod) as f64);
-            if (used - load).abs() <= load * 0.05 {
+            let reported = used.unwrap_or(0) as f64 / 1e6;
+            let simulated = pod_millicores(pod) as f64;
+            if (reported - simulated).abs() <= simulated * 0.05 {
                 right += 1;
             } else {
                 wrong += 1;

@@ -34,11 +34,12 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
-    let opened = quorum::open(args.quorum, &args.dir).await?;
+    // With three servers, `member` also keeps this server's Raft port open.
+    let member = quorum::open(args.quorum, &args.dir).await?;
     println!("serving on {}", args.listen);
     tonic::transport::Server::builder()
         .tcp_nodelay(true)
-        .add_service(Kv(opened.store.clone()))
+        .add_service(Kv(member.store.clone()))
         .serve(args.listen)
         .await
         .context("serve")
@@ -66,17 +67,21 @@ impl tower::Service<http::Request<Body>> for Kv {
             Ok(match request.uri().path() {
                 PUT => {
                     let codec = ProstCodec::<PutResponse, PutRequest>::default();
-                    let put = tower::service_fn(move |request: Request<PutRequest>| {
+                    let handler = tower::service_fn(move |request: Request<PutRequest>| {
                         put(store.clone(), request.into_inner())
                     });
-                    tonic::server::Grpc::new(codec).unary(put, request).await
+                    tonic::server::Grpc::new(codec)
+                        .unary(handler, request)
+                        .await
                 }
                 RANGE => {
                     let codec = ProstCodec::<RangeResponse, RangeRequest>::default();
-                    let range = tower::service_fn(move |request: Request<RangeRequest>| {
+                    let handler = tower::service_fn(move |request: Request<RangeRequest>| {
                         range(store.clone(), request.into_inner())
                     });
-                    tonic::server::Grpc::new(codec).unary(range, request).await
+                    tonic::server::Grpc::new(codec)
+                        .unary(handler, request)
+                        .await
                 }
                 _ => Status::unimplemented("only Put and Range").into_http(),
             })
@@ -85,14 +90,14 @@ impl tower::Service<http::Request<Body>> for Kv {
 }
 
 async fn put(store: Store, request: PutRequest) -> Result<Response<PutResponse>, Status> {
-    let name = text(&request.key)?;
+    let name = json_safe_text(&request.key)?;
     // The store holds only Kubernetes objects, so wrap the value in the JSON of a small ConfigMap.
     let json = format!(
         r#"{{"metadata":{{"name":"{name}","namespace":"bench","uid":"{name}"}},"data":{{"x":"{}"}}}}"#,
-        text(&request.value)?
+        json_safe_text(&request.value)?
     );
     let change = Change::Put {
-        key: key(name),
+        key: store_key(name),
         expect: Expect::Any,
         object: Encoded::new(json).map_err(|error| Status::invalid_argument(error.to_string()))?,
     };
@@ -106,13 +111,13 @@ async fn put(store: Store, request: PutRequest) -> Result<Response<PutResponse>,
 }
 
 async fn range(store: Store, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
-    let name = text(&request.key)?;
+    let name = json_safe_text(&request.key)?;
     let snapshot = store
         .fresh_snapshot()
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
     let kvs: Vec<KeyValue> = snapshot
-        .entry(&key(name))
+        .entry(&store_key(name))
         .map(|entry| KeyValue {
             key: request.key.clone(),
             value: entry.json.clone(),
@@ -126,7 +131,7 @@ async fn range(store: Store, request: RangeRequest) -> Result<Response<RangeResp
     }))
 }
 
-fn key(name: &str) -> Key {
+fn store_key(name: &str) -> Key {
     Key::from(format!("/registry/core/configmaps/bench/{name}"))
 }
 
@@ -138,7 +143,7 @@ fn header(revision: u64) -> ResponseHeader {
 
 /// Accepts only letters, digits and dashes, which need no escaping in JSON. The benchmark's client
 /// sends nothing else.
-fn text(bytes: &Bytes) -> Result<&str, Status> {
+fn json_safe_text(bytes: &Bytes) -> Result<&str, Status> {
     std::str::from_utf8(bytes)
         .ok()
         .filter(|text| {

@@ -1,5 +1,9 @@
 //! Benchmarks a datastore through etcd's KV service. Concurrent clients put or read values, of 1 KB
 //! by default. Each client sends its next request as soon as it has a response.
+//!
+//! There are two modes. A *timed* run warms up for a second, measures for `--seconds`, and then
+//! stops the clients. With `--fill`, every request is measured, and the clients stop by themselves
+//! once they have together sent that many requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,25 +57,27 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         let endpoint = Endpoint::from_shared(args.target.clone())?.tcp_nodelay(true);
         channels.push(endpoint.connect().await.context("connect")?);
     }
+    // The clients record latencies while `measuring` is set, and stop when `end` is set. With
+    // `--fill`, they take the numbers of their requests from `next_number`.
     let measuring = Arc::new(AtomicBool::new(args.fill.is_some()));
     let end = Arc::new(AtomicBool::new(false));
-    let next = Arc::new(AtomicU64::new(0));
+    let next_number = Arc::new(AtomicU64::new(0));
     // A timed run restarts the meter after the warm-up.
     let mut meter = args.control_plane.start_cpu_meter()?;
-    let filling = Instant::now();
+    let clients_started = Instant::now();
     let mut clients = tokio::task::JoinSet::new();
-    for n in 0..args.clients {
-        let channel = channels[n % channels.len()].clone();
+    for index in 0..args.clients {
+        let channel = channels[index % channels.len()].clone();
         clients.spawn(client(
             args.clone(),
-            n as u64,
+            index as u64,
             channel,
             measuring.clone(),
             end.clone(),
-            next.clone(),
+            next_number.clone(),
         ));
     }
-    let mut elapsed = None;
+    let mut timed_window = None;
     if args.fill.is_none() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         meter = args.control_plane.start_cpu_meter()?;
@@ -79,18 +85,18 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         let begun = Instant::now();
         tokio::time::sleep(Duration::from_secs(args.seconds)).await;
         end.store(true, Ordering::Relaxed);
-        elapsed = Some(begun.elapsed());
+        timed_window = Some(begun.elapsed());
     }
     let mut latencies = Vec::new();
     while let Some(done) = clients.join_next().await {
         latencies.extend(done??);
     }
-    let elapsed = elapsed.unwrap_or_else(|| filling.elapsed());
+    let elapsed = timed_window.unwrap_or_else(|| clients_started.elapsed());
     let mut figures = summary(latencies);
-    let n = figures["n"].as_u64().unwrap_or(0);
-    figures["per_s"] = json!((n as f64 / elapsed.as_secs_f64()).round());
+    let requests = figures["n"].as_u64().unwrap_or(0);
+    figures["per_s"] = json!((requests as f64 / elapsed.as_secs_f64()).round());
     figures["clients"] = json!(args.clients);
-    figures["cpu"] = meter.per_operation(n as usize)?;
+    figures["cpu"] = meter.per_operation(requests as usize)?;
     println!("{figures}");
     Ok(())
 }
@@ -103,15 +109,16 @@ async fn client(
     channel: Channel,
     measuring: Arc<AtomicBool>,
     end: Arc<AtomicBool>,
-    next: Arc<AtomicU64>,
+    next_number: Arc<AtomicU64>,
 ) -> anyhow::Result<Vec<Duration>> {
     let mut grpc = Grpc::new(channel);
+    // Give each client its own seed, which must not be zero.
     let mut random = Random(client_number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut latencies = Vec::new();
     while !end.load(Ordering::Relaxed) {
         let number = match args.fill {
             Some(count) => {
-                let number = next.fetch_add(1, Ordering::Relaxed);
+                let number = next_number.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
                     break;
                 }

@@ -104,6 +104,7 @@ pub async fn open(args: Args, dir: &Path) -> anyhow::Result<Opened> {
         join_cluster(dir, shared, number, args.peer).await
     }?;
     let (mut leadership, file) = (opened.store.leadership(), shared.join("leader"));
+    // `leadership` is `Some` while this server leads. Write the file each time that this begins.
     tokio::spawn(async move {
         while leadership.wait_for(Option::is_some).await.is_ok() {
             let written = std::fs::write(&file, number.to_string());

@@ -78,7 +78,7 @@ pub async fn run(args: Args) -> Result<()> {
     crate::fake_nodes::raise_open_file_limit()?;
     caravel_client::connect::install_crypto();
     let server = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
-    let admin = admin(&args, server)?;
+    let admin = admin_client(&args, server)?;
     let token = std::fs::read_to_string(args.kubeconfig.with_file_name("node-token"))?;
     let cluster = Arc::new(Cluster {
         server,
@@ -109,9 +109,11 @@ pub async fn run(args: Args) -> Result<()> {
 
     if args.failures_only {
         open_watches(&cluster).await;
+        // A node that has received this new Service has received all earlier changes too.
         until_current(&nodes, create_marker_service(&admin).await?).await;
         phases.end("watches", json!({}))?;
     }
+    // This background load continues through all remaining phases.
     let mut churn = JoinSet::new();
     churn.spawn(add_a_pod_every_second(admin.clone(), workloads));
     if !args.failures_only {
@@ -119,24 +121,28 @@ pub async fn run(args: Args) -> Result<()> {
         phases.end("steady", json!({}))?;
     }
 
+    // The results of the two failure phases are checked only at the end, so that their figures are
+    // printed even if a recovery times out.
     let mut figures = json!({});
-    let zone = Box::pin(failures::fail_zone(&admin, &mut nodes, &mut figures));
-    let zone = timeout(RECOVERY_TIMEOUT, zone).await;
-    figures["not_ready"] = json!(not_ready(&admin).await.ok());
+    let zone_recovery = Box::pin(failures::fail_zone(&admin, &mut nodes, &mut figures));
+    let zone_result = timeout(RECOVERY_TIMEOUT, zone_recovery).await;
+    figures["not_ready"] = json!(count_not_ready(&admin).await.ok());
     phases.end("zone", figures)?;
 
     let killed = Instant::now();
-    let mut server = failures::restart(args.server_pid, &args.server_command).await?;
-    let mut phases = Phases::new(server.id().context("the server has exited")?)?;
+    let mut new_server = failures::restart(args.server_pid, &args.server_command).await?;
+    // From here on, CPU and memory are measured for the new server process.
+    let mut phases = Phases::new(new_server.id().context("the server has exited")?)?;
     let mut figures = json!({});
-    let restart = failures::recover(&admin, &nodes, killed, &mut figures);
-    let restart = timeout(RECOVERY_TIMEOUT, restart).await;
-    let not_ready = not_ready(&admin).await.ok();
+    let restart_recovery = failures::recover(&admin, &nodes, killed, &mut figures);
+    let restart_result = timeout(RECOVERY_TIMEOUT, restart_recovery).await;
+    let not_ready = count_not_ready(&admin).await.ok();
     figures["not_ready"] = json!(not_ready);
     phases.end("restart", figures)?;
-    server.kill().await?;
-    zone.context("not every node is current after the zone failed")??;
-    restart.context("not every node is current after the restart")??;
+    new_server.kill().await?;
+    // The first `?` reports a timeout, and the second an error of the phase itself.
+    zone_result.context("not every node is current after the zone failed")??;
+    restart_result.context("not every node is current after the restart")??;
     // `fail_zone` has removed the failed nodes from `nodes`. Only those may be NotReady.
     ensure!(
         not_ready == Some(args.nodes - nodes.len()),
@@ -145,7 +151,7 @@ pub async fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
+fn admin_client(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
     let config = Kubeconfig::parse(&std::fs::read_to_string(&args.kubeconfig)?)?;
     let Credential::Certificate { cert, key } = &config.credential else {
         bail!("the kubeconfig has no client certificate");
@@ -160,11 +166,12 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
 /// Lets the nodes open their remaining watches, at most `MAX_NODES_OPENING_WATCHES` nodes at a
 /// time. Each node already has one watch, for its pods.
 async fn open_watches(cluster: &Cluster) {
-    for opened in 1..=cluster.nodes {
+    for permitted in 1..=cluster.nodes {
         cluster.watch_permits.add_permits(1);
-        let complete = opened.saturating_sub(MAX_NODES_OPENING_WATCHES);
-        until(|| STATS.watches.get() >= cluster.nodes + complete * (watches::STREAMS_PER_NODE - 1))
-            .await;
+        // Before the next permit, all but the most recently permitted nodes must have finished.
+        let finished_nodes = permitted.saturating_sub(MAX_NODES_OPENING_WATCHES);
+        let expected_watches = cluster.nodes + finished_nodes * (watches::STREAMS_PER_NODE - 1);
+        until(|| STATS.watches.get() >= expected_watches).await;
     }
 }
 
@@ -174,6 +181,7 @@ async fn open_watches(cluster: &Cluster) {
 async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result<()> {
     let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {
+        // The earlier applications have `index * replicas` pods. Wait until most of them run.
         until_running((index * workloads.replicas).saturating_sub(MAX_PENDING_PODS)).await;
         if index % 1_000 == 999 {
             eprintln!("{} pods are running", STATS.running.get());
@@ -208,7 +216,8 @@ async fn add_a_pod_every_second(admin: Arc<Client>, workloads: Arc<Workloads>) {
     }
 }
 
-async fn not_ready(admin: &Client) -> Result<usize> {
+/// Counts the nodes that are not Ready.
+async fn count_not_ready(admin: &Client) -> Result<usize> {
     let nodes = admin.get("/api/v1/nodes").await?;
     let nodes = nodes["items"].as_array().into_iter().flatten();
     let conditions = nodes

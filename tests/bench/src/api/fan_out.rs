@@ -48,7 +48,8 @@ pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<V
     {
         tasks.spawn(watch(watcher, path.clone(), version.clone(), load));
     }
-    let writers = config_maps::writers(namespace, load, 0).await?;
+    let first_index = 0;
+    let writers = config_maps::writers(namespace, load, first_index).await?;
     tokio::time::sleep(DELAY_BEFORE_WRITES).await;
 
     let meter = namespace.control_plane.start_cpu_meter()?;
@@ -67,10 +68,10 @@ pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<V
     let newest = versions.values().max().context("nothing was created")?;
     let mut delays = Vec::new();
     for result in watched {
-        let (arrivals, last) = result?;
+        let (arrivals, last_version) = result?;
         ensure!(
-            last == newest.to_string(),
-            "a watch ended at {last}, not at {newest}"
+            last_version == newest.to_string(),
+            "a watch ended at {last_version}, not at {newest}"
         );
         let pairs = arrivals.iter().zip(&posts);
         delays.extend(pairs.map(|(arrival, post)| *arrival - post.sent));
@@ -93,7 +94,7 @@ async fn watch(
             .send(&request, load.protocol.media_type())
             .await?;
         let mut buffer = BytesMut::new();
-        let mut last = None;
+        let mut last_event = None;
         while arrivals.len() < load.count
             && let Some(frame) = body.frame().await
         {
@@ -101,10 +102,10 @@ async fn watch(
             buffer.extend_from_slice(&frame?.into_data().unwrap_or_default());
             while let Some(event) = take_event(&mut buffer, load.protocol) {
                 arrivals.push(now);
-                last = Some(event);
+                last_event = Some(event);
             }
         }
-        if let Some(event) = last {
+        if let Some(event) = last_event {
             version = resource_version(&event, load.protocol)
                 .with_context(|| format!("the watch sent {}", String::from_utf8_lossy(&event)))?;
         }

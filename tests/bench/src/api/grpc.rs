@@ -24,7 +24,7 @@ pub fn call(request: Request) -> Result<Request> {
         version: "v1".to_owned(),
         resource: (*plural).to_owned(),
     });
-    let (method, message) = match (request.method.as_str(), rest) {
+    let (rpc, message) = match (request.method.as_str(), rest) {
         ("POST", []) => {
             let message = CreateObjectRequest {
                 resource,
@@ -54,12 +54,13 @@ pub fn call(request: Request) -> Result<Request> {
         (method, _) => bail!("{method} {} is not measured over gRPC", request.path),
     };
     // A gRPC frame consists of a compression flag, the message's length and the message.
+    let uncompressed = [0];
     let length = u32::try_from(message.len())?.to_be_bytes();
     Ok(Request {
         method: Method::POST,
-        path: format!("/caravel.cluster.v1.Objects/{method}"),
+        path: format!("/caravel.cluster.v1.Objects/{rpc}"),
         content_type: MEDIA_TYPE,
-        body: [[0].as_slice(), &length, &message].concat().into(),
+        body: [uncompressed.as_slice(), &length, &message].concat().into(),
         is_write: request.is_write,
     })
 }

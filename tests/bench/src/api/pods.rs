@@ -78,6 +78,7 @@ pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
         let body = pod(&pod_name, "schedulerName", DEFAULT_SCHEDULER);
         let post = connection.call(Method::POST, path, body);
         let binding = events.until(|event| event.object.is_bound());
+        // `until` returns the event and its time.
         let (_, (_, bound_at)) = tokio::try_join!(post, binding)?;
         let (_, running_at) = events
             .until(|event| event.object.status.phase == "Running")

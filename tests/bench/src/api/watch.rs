@@ -33,7 +33,8 @@ impl Watch {
         })
     }
 
-    /// Skips to the next event that is `wanted`, and returns it with its time of arrival. The end of the watch is an error.
+    /// Skips to the next event that is `wanted`, and returns it with its time of arrival. The end
+    /// of the watch is an error.
     pub async fn until(&mut self, wanted: fn(&Event) -> bool) -> Result<(Event, Instant)> {
         loop {
             while let Some(event) = take_event(&mut self.buffer)? {
@@ -41,7 +42,8 @@ impl Watch {
                     return Ok((event, self.last_arrival));
                 }
             }
-            let frame = self.body.frame().await.context("the watch ended early")??;
+            let received = self.body.frame().await.context("the watch ended early")?;
+            let frame = received?;
             self.last_arrival = Instant::now();
             self.buffer
                 .extend_from_slice(&frame.into_data().unwrap_or_default());

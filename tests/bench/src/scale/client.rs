@@ -1,5 +1,9 @@
 //! The API client of a simulated node. It has one HTTP/2 connection, from the node's own address,
 //! and records its requests in `STATS`.
+//!
+//! A request takes one of two paths, which both end in `send`. The benchmark's own requests use
+//! `call`, which retries them. The watches run a real node's code on a `kube::Client`, whose
+//! requests pass through `forward`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -57,14 +61,14 @@ pub fn tls(ca: &str, cert: &str, key: &str) -> Result<TlsConnector> {
 /// All requests share one HTTP/2 connection.
 pub struct Client {
     target: Target,
-    shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
+    sender: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
 }
 
 impl Client {
     pub fn new(target: &Target) -> Arc<Self> {
         Arc::new(Self {
             target: target.clone(),
-            shared: tokio::sync::Mutex::default(),
+            sender: tokio::sync::Mutex::default(),
         })
     }
 
@@ -78,37 +82,43 @@ impl Client {
         response.await.map(drop)
     }
 
-    /// Returns the response body, undecoded. The recorded latency includes retries.
+    /// Returns the response body, undecoded. A connection error, a 429 or a 503 is retried until
+    /// `DEADLINE`. The latency includes the retries, and is recorded under `class`.
     pub async fn call(
         &self,
         class: Class,
         method: &str,
         path: &str,
-        format: &str,
+        content_type: &str,
         body: Option<&Value>,
     ) -> Result<Bytes> {
-        let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
+        let request_body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
         let attempts = async {
             loop {
-                let mut pause = RETRY_DELAY;
+                // A response can replace this delay with its `Retry-After` header.
+                let mut delay = RETRY_DELAY;
                 let attempt = async {
-                    let request = Request::builder().method(method).uri(path);
-                    let request = request.header("content-type", format).body(body.clone())?;
+                    let request = Request::builder()
+                        .method(method)
+                        .uri(path)
+                        .header("content-type", content_type)
+                        .body(request_body.clone())?;
                     let response = self.send(request).await?;
-                    pause = retry_after(&response).unwrap_or(RETRY_DELAY);
+                    delay = retry_after(&response).unwrap_or(RETRY_DELAY);
                     let status = response.status();
-                    let body = response.into_body().collect().await?.to_bytes();
-                    STATS.bytes.add(body.len());
-                    anyhow::Ok((status, body))
+                    let response_body = response.into_body().collect().await?.to_bytes();
+                    STATS.bytes.add(response_body.len());
+                    anyhow::Ok((status, response_body))
                 };
                 match attempt.await {
-                    Ok((status, body)) if status.is_success() => return Ok(body),
-                    Ok((status, body)) if !matches!(status.as_u16(), 429 | 503) => {
-                        bail!("{status}: {}", String::from_utf8_lossy(&body))
+                    Ok((status, response_body)) if status.is_success() => return Ok(response_body),
+                    Ok((StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, _))
+                    | Err(_) => STATS.retries.add(1),
+                    Ok((status, response_body)) => {
+                        bail!("{status}: {}", String::from_utf8_lossy(&response_body))
                     }
-                    _ => STATS.retries.add(1),
                 }
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
             }
         };
         let begun = Instant::now();
@@ -128,8 +138,7 @@ impl Client {
         Ok(())
     }
 
-    /// Wraps this connection in a `to_kube_client::Client`, so that the real node's code can use
-    /// it.
+    /// Wraps this connection in a `kube::Client`, so that the real node's code can use it.
     pub fn to_kube_client(self: &Arc<Self>) -> kube::Client {
         let client = self.clone();
         let service = tower::service_fn(move |request| {
@@ -141,8 +150,8 @@ impl Client {
         with_retries(ClientBuilder::new(service, "default")).expect("its back-off is valid")
     }
 
-    /// Sends a request of the `to_kube_client::Client`, and records it as a retry, a watch or a
-    /// page of a list.
+    /// Sends a request of the `kube::Client`, and records it as a retry, a watch or a page of a
+    /// list.
     async fn forward(
         self: Arc<Self>,
         request: Request<kube::client::Body>,
@@ -154,23 +163,24 @@ impl Client {
         let response = self.send(request).await?;
         // Each guard counts as one open watch until the response body is dropped. The paths below
         // `/caravel/` serve streams that replace watches.
-        let mut open = Vec::<CounterGuard>::new();
+        let mut guards = Vec::<CounterGuard>::new();
         if response.status() != StatusCode::OK {
             STATS.retries.add(1);
         } else if uri.contains("watch=true") || uri.starts_with("/caravel/") {
-            open.push(STATS.watches.hold());
+            guards.push(STATS.watches.hold());
             if uri.starts_with("/api/v1/pods?") {
-                open.push(STATS.pod_watches.hold());
+                guards.push(STATS.pod_watches.hold());
             }
         } else {
             STATS.record(Class::ListPage, begun.elapsed());
         }
-        let count = move |frame: Frame<Bytes>| {
-            let _until_dropped = &open;
+        let count_bytes = move |frame: Frame<Bytes>| {
+            // Move the guards into this closure, which lives as long as the body.
+            let _until_dropped = &guards;
             STATS.bytes.add(frame.data_ref().map_or(0, Bytes::len));
             frame
         };
-        Ok(response.map(|body| body.map_frame(count).boxed_unsync()))
+        Ok(response.map(|body| body.map_frame(count_bytes).boxed_unsync()))
     }
 
     /// Sends the request, and returns as soon as the response's headers arrive.
@@ -179,13 +189,14 @@ impl Client {
         request
             .headers_mut()
             .insert("user-agent", "caravel/bench".parse()?);
-        let mut sender = Box::pin(self.http2()).await?;
+        let mut sender = Box::pin(self.open_sender()).await?;
         Ok(sender.send_request(request.map(Full::new)).await?)
     }
 
-    async fn http2(&self) -> Result<http2::SendRequest<Body>> {
-        let mut shared = self.shared.lock().await;
-        if let Some(sender) = shared.as_ref().filter(|sender| !sender.is_closed()) {
+    /// Returns a sender on the connection. Connects first if the connection is missing or closed.
+    async fn open_sender(&self) -> Result<http2::SendRequest<Body>> {
+        let mut current = self.sender.lock().await;
+        if let Some(sender) = current.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok(sender.clone());
         }
         let stream = self.connect().await?;
@@ -198,7 +209,8 @@ impl Client {
             .handshake(stream)
             .await?;
         drive(connection);
-        Ok(shared.insert(sender).clone())
+        *current = Some(sender.clone());
+        Ok(sender)
     }
 
     async fn connect(&self) -> Result<TokioIo<TlsStream<TcpStream>>> {

@@ -50,8 +50,8 @@ pub async fn create_marker_service(admin: &Client) -> Result<u64> {
 
 /// Waits until every node has received the changes up to `revision`, and watches its pods.
 pub async fn until_current(nodes: &[Node], revision: u64) {
-    let has_feed = |node: &Node| node.revision.load(Relaxed) >= revision;
-    until(|| nodes.iter().all(has_feed)).await;
+    let has_revision = |node: &Node| node.revision.load(Relaxed) >= revision;
+    until(|| nodes.iter().all(has_revision)).await;
     until(|| STATS.pod_watches.get() >= nodes.len()).await;
 }
 
@@ -63,6 +63,7 @@ pub async fn fail_zone(
     figures: &mut Value,
 ) -> Result<()> {
     let start = Instant::now();
+    // Dropping a simulated node stops it. Only the names are kept.
     let failed = nodes.extract_if(.., |node| node.zone == FAILING_ZONE);
     let failed: HashSet<String> = failed.map(|node| node.name).collect();
     let slices = Api::<EndpointSlice>::all(admin.to_kube_client()).watcher(Config::default());
@@ -72,8 +73,9 @@ pub async fn fail_zone(
     let mut stale_endpoints = HashMap::new();
     let mut is_listed = false;
     let mut detected = None;
+    // Follow the slices until the initial list is complete and no stale endpoint is left.
     while !is_listed || !stale_endpoints.is_empty() {
-        let (count, slice) = match slices.next().await.context("the watch ended")? {
+        let (stale_now, slice) = match slices.next().await.context("the watch ended")? {
             Ok(Event::Apply(slice) | Event::InitApply(slice)) => (ready_on(&slice, &failed), slice),
             Ok(Event::Delete(slice)) => (0, slice),
             other => {
@@ -81,11 +83,12 @@ pub async fn fail_zone(
                 continue;
             }
         };
-        let before = match count {
+        let stale_before = match stale_now {
             0 => stale_endpoints.remove(&slice.metadata.uid),
-            _ => stale_endpoints.insert(slice.metadata.uid, count),
+            _ => stale_endpoints.insert(slice.metadata.uid, stale_now),
         };
-        if detected.is_none() && before > Some(count) {
+        let has_fallen = stale_before.is_some_and(|before| before > stale_now);
+        if detected.is_none() && has_fallen {
             detected = Some(Instant::now());
             figures["detected_s"] = seconds_since(start);
         }
@@ -97,6 +100,7 @@ pub async fn fail_zone(
     Ok(())
 }
 
+/// Counts the slice's ready endpoints on `nodes`. An unset condition counts as ready.
 fn ready_on(slice: &EndpointSlice, nodes: &HashSet<String>) -> usize {
     let endpoints = slice.endpoints.iter().flatten();
     endpoints

@@ -30,8 +30,8 @@ const ZONES: usize = 10;
 /// for all nodes. This node is not in zone 0, whose failure the benchmark simulates.
 const DECODING_NODE: usize = 1;
 /// A server with two cores accepts 16,384 connections, and a real node has seven. So in a cluster
-/// with more nodes than this, each simulated node has only three connections, and does not probe
-/// `/readyz`.
+/// with more nodes than this, each simulated node has only three connections (for its kubelet, its
+/// Lease and DNS), and does not probe `/readyz`.
 pub const MAX_NODES_WITH_ALL_CONNECTIONS: usize = 2_300;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -64,19 +64,21 @@ pub struct Node {
 pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let name = format!("node-{index}");
     let target = join(&cluster, &name, index).await?;
+    // Each `Client` is a separate connection. `agent` is the kubelet's, and registers the node.
     let agent = Client::new(&target);
     let node = json!({"apiVersion": "v1", "kind": "Node", "status": status(), "metadata": {"name": name, "labels": {
         "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64", ZONE: format!("zone-{}", index % ZONES)}}});
     agent.post("/api/v1/nodes", &node).await?;
-    let first = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": renewal(&name)});
-    agent.post(LEASES, &first).await?;
+    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": renewal(&name)});
+    agent.post(LEASES, &lease).await?;
     let subnet = subnet(&agent, &name).await?;
 
     let shares_connections = cluster.nodes > MAX_NODES_WITH_ALL_CONNECTIONS;
     let kube = agent.to_kube_client();
-    let (sender, events) = mpsc::channel(256);
+    // `bound_pods` watches the node's pods, and `pods::run` reports each of them as running.
+    let (pod_sender, pod_events) = mpsc::channel(256);
     let mut tasks = JoinSet::new();
-    tasks.spawn(watches::bound_pods(name.clone(), kube.clone(), sender));
+    tasks.spawn(watches::bound_pods(name.clone(), kube.clone(), pod_sender));
     // Spread the nodes' periodic writes over time, as in a real cluster. `offset` is a fraction of
     // each interval.
     let offset = index as f64 / cluster.nodes as f64;
@@ -86,14 +88,15 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     if !shares_connections {
         tasks.spawn(probe(Client::new(&target)));
     }
-    tasks.spawn(pods::run(agent, subnet, events));
+    tasks.spawn(pods::run(agent, subnet, pod_events));
     let revision = Arc::<AtomicU64>::default();
     let feed = watches::feed(kube.clone(), revision.clone(), index == DECODING_NODE);
-    let node = name.clone();
+    let node_name = name.clone();
+    // The feed and the remaining watches start only once the node has a permit.
     tasks.spawn(async move {
         if let Ok(permit) = cluster.watch_permits.acquire().await {
             permit.forget();
-            let _watches = watches::open(&node, kube, &target, shares_connections).await;
+            let _watches = watches::open(&node_name, kube, &target, shares_connections).await;
             feed.await;
         }
     });
@@ -105,8 +108,9 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     })
 }
 
+/// Gets the node's certificate with the join token, and returns the settings for its connections.
 async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
-    let (key, request) = signing_request(name)?;
+    let (key, csr) = signing_request(name)?;
     let target = JoinTarget {
         servers: vec![format!("https://{}", cluster.server)],
         ca_hash: cluster.token.ca_hash.clone(),
@@ -116,8 +120,8 @@ async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
         token_id: cluster.token.id.clone(),
         token_secret: cluster.token.secret.clone(),
         node_name: name.to_owned(),
-        client_csr: request.clone(),
-        server_csr: request,
+        client_csr: csr.clone(),
+        server_csr: csr,
         ..SignNodeRequest::default()
     };
     let signed = Box::pin(caravel_client::join(&target, request)).await?;
@@ -159,9 +163,8 @@ async fn renew_lease(client: Arc<Client>, name: String, offset: f64) {
 
 async fn probe(client: Arc<Client>) {
     loop {
-        STATS
-            .retries
-            .add(usize::from(client.probe().await.is_err()));
+        let has_failed = client.probe().await.is_err();
+        STATS.retries.add(usize::from(has_failed));
         sleep(PROBE_INTERVAL).await;
     }
 }

@@ -21,6 +21,7 @@ const ATTEMPTS: usize = 3;
 
 /// Handles one pod at a time. `subnet` is the first address of the node's /24.
 pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<PodEvent>) {
+    // The UIDs of the pods that this node has started and not yet stopped.
     let mut started = HashSet::new();
     let mut host_numbers = (2..255).cycle();
     while let Some(event) = events.recv().await {
@@ -32,15 +33,16 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
         if matches!(*event, Event::Delete(_)) {
             started.remove(uid);
         } else if pod.metadata.deletion_timestamp.is_some() {
+            // The pod is terminating. Finish its deletion as a kubelet does, but only once.
             if started.remove(uid) {
                 let options = json!({"gracePeriodSeconds": 0});
-                drop(
-                    client
-                        .call(Class::Other, "DELETE", &path, JSON, Some(&options))
-                        .await,
-                );
+                // A failed deletion is not retried.
+                _ = client
+                    .call(Class::Other, "DELETE", &path, JSON, Some(&options))
+                    .await;
             }
         } else if started.insert(uid.to_owned()) {
+            // The pod is new, so give it the next address and start it.
             let address =
                 Ipv4Addr::from(u32::from(subnet) + host_numbers.next().unwrap_or_default());
             for _ in 0..ATTEMPTS {
@@ -75,11 +77,11 @@ async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Res
             let claim = client
                 .get(&format!("{prefix}/persistentvolumeclaims/{claim_name}"))
                 .await?;
-            let volume = claim["spec"]["volumeName"]
+            let volume_name = claim["spec"]["volumeName"]
                 .as_str()
                 .context("unbound claim")?;
             client
-                .get(&format!("/api/v1/persistentvolumes/{volume}"))
+                .get(&format!("/api/v1/persistentvolumes/{volume_name}"))
                 .await?;
         }
     }

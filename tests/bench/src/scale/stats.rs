@@ -93,7 +93,8 @@ pub struct Phases {
     server_pid: u32,
     begun: Instant,
     /// The CPU seconds that the server and this process had used when the phase began.
-    cpu: [f64; 2],
+    server_cpu: f64,
+    simulator_cpu: f64,
 }
 
 impl Phases {
@@ -101,7 +102,8 @@ impl Phases {
         Ok(Self {
             server_pid,
             begun: Instant::now(),
-            cpu: [cpu_seconds(server_pid)?, cpu_seconds(std::process::id())?],
+            server_cpu: cpu_seconds(server_pid)?,
+            simulator_cpu: cpu_seconds(std::process::id())?,
         })
     }
 
@@ -125,8 +127,8 @@ impl Phases {
             "running": STATS.running.get(),
             "rss_mib": status_mib(self.server_pid, "VmRSS:")?,
             "peak_mib": status_mib(self.server_pid, "VmHWM:")?,
-            "server_cpu_s": (self.cpu[0] - before.cpu[0]).round(),
-            "simulator_cpu_s": (self.cpu[1] - before.cpu[1]).round(),
+            "server_cpu_s": (self.server_cpu - before.server_cpu).round(),
+            "simulator_cpu_s": (self.simulator_cpu - before.simulator_cpu).round(),
         });
         for (key, value) in common.as_object().into_iter().flatten() {
             figures[key] = value.clone();

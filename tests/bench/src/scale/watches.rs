@@ -33,6 +33,8 @@ const POLICY_RETRY: Duration = Duration::from_millis(500);
 
 pub type PodEvent = Box<Event<Pod>>;
 
+/// Gives an existing client to `NodeApi`, a real node's API client, which normally opens its own
+/// connections.
 struct OneServer(kube::Client);
 
 #[async_trait::async_trait]
@@ -47,8 +49,10 @@ impl Connector for OneServer {
 }
 
 /// Starts the node's watches, except for its pods and the feed of Services. `agent` is the client
-/// of the node's kubelet. On a real node, some other components have their own connections. With
-/// `shares_connections`, all of these but DNS use the agent's.
+/// of the node's kubelet.
+///
+/// On a real node, certificate renewal, server discovery, ingress and DNS each have their own
+/// connection. With `shares_connections`, the first three use `agent` instead.
 pub async fn open(
     node: &str,
     agent: kube::Client,
@@ -58,18 +62,22 @@ pub async fn open(
     let named = |name: &str| Config::default().fields(&format!("metadata.name={name}"));
     let api = NodeApi::connect(Arc::new(OneServer(agent.clone())), Transport::Multiplexed).await;
     let mut tasks = JoinSet::new();
+    // These four streams use the kubelet's connection. A `Reflector` lists and watches one kind.
     tasks.spawn(policies(agent.clone()));
     tasks.spawn(Reflector::<Node>::named(api.clone(), node).run().map(drop));
     tasks.spawn(Reflector::<ServiceCIDR>::new(api.clone()).run().map(drop));
     tasks.spawn(Reflector::<StorageClass>::new(api).run().map(drop));
 
-    let [certificate_renewal, server_discovery, ingress] = [(); 3].map(|()| {
+    let component_client = || {
         if shares_connections {
             agent.clone()
         } else {
             Client::new(target).to_kube_client()
         }
-    });
+    };
+    let certificate_renewal = component_client();
+    let server_discovery = component_client();
+    let ingress = component_client();
     let bundles = Api::<ClusterTrustBundle>::all(certificate_renewal.clone());
     tasks.spawn(with_backoff(bundles, Config::default()));
     let settings = Api::<ServiceCIDR>::all(certificate_renewal);

@@ -20,12 +20,13 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    fn namespace(&self, application: usize) -> String {
-        format!("tenant-{}", application % self.namespaces)
+    /// Applications are identified by an index, and are spread over the namespaces in rotation.
+    fn namespace(&self, index: usize) -> String {
+        format!("tenant-{}", index % self.namespaces)
     }
 
-    fn path(&self, application: usize, group: &str, resource: &str) -> String {
-        let namespace = self.namespace(application);
+    fn path(&self, index: usize, group: &str, resource: &str) -> String {
+        let namespace = self.namespace(index);
         format!("{group}/namespaces/{namespace}/{resource}")
     }
 
@@ -34,6 +35,7 @@ impl Workloads {
             let namespace =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             client.post("/api/v1/namespaces", &namespace).await?;
+            // Each limit is one million, so the quota is tracked but never reached.
             let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "quota"},
                 "spec": {"hard": {"pods": "1M", "requests.cpu": "1M", "services": "1M", "persistentvolumeclaims": "1M"}}});
             client
@@ -49,7 +51,8 @@ impl Workloads {
         let mut pod = pod_spec("100m");
         // Pods leave a failed node as soon as it is tainted.
         pod["tolerations"] = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}]);
-        if (index / self.namespaces).is_multiple_of(APPLICATIONS_PER_CLAIM) {
+        let index_in_namespace = index / self.namespaces;
+        if index_in_namespace.is_multiple_of(APPLICATIONS_PER_CLAIM) {
             let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {"storageClassName": "",
                 "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "hostPath": {"path": "/simulated"}}});
             client.post("/api/v1/persistentvolumes", &volume).await?;
@@ -108,17 +111,16 @@ impl Workloads {
             "/apis/apps/v1/namespaces/{}/deployments/app-{index}",
             self.namespace(index)
         );
-        let patch = json!({"spec": {"replicas": self.replicas + 1 + turn / self.applications}});
-        drop(
-            client
-                .call(
-                    Class::Other,
-                    "PATCH",
-                    &path,
-                    STRATEGIC_MERGE_PATCH,
-                    Some(&patch),
-                )
-                .await,
-        );
+        let added_earlier = turn / self.applications;
+        let patch = json!({"spec": {"replicas": self.replicas + added_earlier + 1}});
+        let _ = client
+            .call(
+                Class::Other,
+                "PATCH",
+                &path,
+                STRATEGIC_MERGE_PATCH,
+                Some(&patch),
+            )
+            .await;
     }
 }
