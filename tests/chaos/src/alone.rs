@@ -81,22 +81,23 @@ async fn write(store: Store, writer: u64, first_number: u64) -> anyhow::Result<(
                 900,
             )
         };
-        store.commit(object(&name, number, length)?).await?;
+        store.commit(put_txn(&name, number, length)?).await?;
         print_line(&format!("wrote {name} {number}"))?;
     }
     Ok(())
 }
 
+/// Overwrites 20 objects again and again, in a scattered order.
 async fn overwrite(store: Store, first_number: u64) -> anyhow::Result<()> {
     for number in first_number.. {
         let name = format!("few-{}", number * 7 % 20);
-        store.commit(object(&name, number, 5000)?).await?;
+        store.commit(put_txn(&name, number, 5000)?).await?;
         print_line(&format!("wrote {name} {number}"))?;
     }
     Ok(())
 }
 
-fn object(name: &str, number: u64, length: u64) -> anyhow::Result<Txn> {
+fn put_txn(name: &str, number: u64, length: u64) -> anyhow::Result<Txn> {
     let letter = ["a", "b", "c"][usize::try_from(number % 3)?];
     let filling = letter.repeat(usize::try_from(length)?);
     let json = format!(

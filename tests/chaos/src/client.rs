@@ -21,6 +21,9 @@ pub const LABEL: &str = "chaos=load";
 /// The bytes of filler in a large object.
 const PADDING_BYTES: usize = 30_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit of most requests that are not part of the load.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The most pooled connections that may turn out to be dead after a server's restart.
 const MAX_STALE_CONNECTIONS: usize = 3;
 
@@ -88,9 +91,11 @@ impl Client {
             .header("content-type", "application/json")
             .body(body)
             .expect("the method and the path are valid");
-        let response = tokio::time::timeout(time_limit, self.send(request)).await;
-        let (status, body) = response.map_err(|elapsed| NoResponse::from(&elapsed))??;
-        Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
+        let (status, bytes) = match tokio::time::timeout(time_limit, self.send(request)).await {
+            Ok(response) => response?,
+            Err(elapsed) => return Err(NoResponse::from(&elapsed)),
+        };
+        Ok((status, serde_json::from_slice(&bytes).unwrap_or_default()))
     }
 
     /// Sends a request that is not part of the load, and fails unless it succeeds.
@@ -100,15 +105,14 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        let time_limit = Duration::from_secs(20);
-        let mut response = self.request(method, path, body, time_limit).await;
+        let mut response = self.request(method, path, body, REQUEST_TIMEOUT).await;
         // A pooled connection may date from before the server's restart, so a failed GET is
         // repeated.
         for _ in 0..MAX_STALE_CONNECTIONS {
             if method != "GET" || response.is_ok() {
                 break;
             }
-            response = self.request(method, path, body, time_limit).await;
+            response = self.request(method, path, body, REQUEST_TIMEOUT).await;
         }
         let (status, value) = response
             .with_context(|| format!("{method} {path}: {} does not respond", self.server))?;
@@ -123,7 +127,7 @@ impl Client {
     /// Sends a GET, and returns the status and the unparsed body.
     pub async fn get_raw(&self, path: &str) -> anyhow::Result<(u16, Vec<u8>)> {
         let request = Request::get(path).body(Body::empty())?;
-        let response = tokio::time::timeout(Duration::from_secs(20), self.send(request)).await?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send(request)).await?;
         let (status, body) =
             response.with_context(|| format!("GET {path}: {} does not respond", self.server))?;
         Ok((status.as_u16(), body))
@@ -149,6 +153,7 @@ impl Client {
             return Ok(response.status() == StatusCode::GONE);
         }
         let first = tokio::time::timeout(CONNECT_TIMEOUT, response.body_mut().frame()).await;
+        // An expired watch sends its error at once, so silence means that it has not expired.
         let Ok(Some(Ok(frame))) = first else {
             return Ok(false);
         };
@@ -169,7 +174,7 @@ impl Client {
     /// The HTTP status of a consistent list of ConfigMaps, or `None` if there is no response.
     pub async fn list_status(&self, namespace: &str) -> Option<u16> {
         let response = self
-            .request("GET", &path(namespace, ""), None, Duration::from_secs(20))
+            .request("GET", &collection_path(namespace), None, REQUEST_TIMEOUT)
             .await;
         response.ok().map(|(status, _)| status.as_u16())
     }
@@ -179,9 +184,8 @@ impl Client {
         let mut body = object(namespace, name, &["x".repeat(bytes)], None);
         body["metadata"]["labels"] = json!({"chaos": "bulk"});
         let time_limit = Duration::from_secs(5);
-        let collection = path(namespace, "");
         let mut sent = self
-            .request("POST", &collection, Some(&body), time_limit)
+            .request("POST", &collection_path(namespace), Some(&body), time_limit)
             .await;
         if matches!(sent, Ok((StatusCode::CONFLICT, _))) {
             let object_path = path(namespace, name);
@@ -198,25 +202,27 @@ impl Client {
     /// from this machine's clock.
     pub async fn clock(&self) -> anyhow::Result<i64> {
         let request = Request::get("/livez").body(Body::empty())?;
-        let response = tokio::time::timeout(CONNECT_TIMEOUT * 5, self.http.send(request)).await??;
+        let response = self.response_head(request, CLOCK_TIMEOUT).await?;
         let date = response.headers().get(http::header::DATE);
         let date = date.context("a response without a date")?;
         let time = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date)?;
         Ok(time.as_second())
     }
 
+    /// Reads an object of the load. Returns the outcome for the history, and the object if it was
+    /// read.
     pub async fn read(
         &self,
         namespace: &str,
-        key: &str,
+        name: &str,
         time_limit: Duration,
     ) -> (Outcome, Option<Register>) {
         match self
-            .request("GET", &path(namespace, key), None, time_limit)
+            .request("GET", &path(namespace, name), None, time_limit)
             .await
         {
             Ok((StatusCode::OK, value)) => match register(&value) {
-                Some(register) => (done(&register), Some(register)),
+                Some(state) => (success_outcome(&state), Some(state)),
                 None => (Outcome::Unknown, None),
             },
             Ok((StatusCode::NOT_FOUND, _)) => (Outcome::Absent, None),
@@ -227,32 +233,32 @@ impl Client {
     pub async fn create(
         &self,
         namespace: &str,
-        key: &str,
+        name: &str,
         value: &str,
         time_limit: Duration,
     ) -> Outcome {
-        let body = object(namespace, key, &[value.to_owned()], None);
+        let body = object(namespace, name, &[value.to_owned()], None);
         let response = self
-            .request("POST", &path(namespace, ""), Some(&body), time_limit)
+            .request("POST", &collection_path(namespace), Some(&body), time_limit)
             .await;
         self.write_outcome(response)
     }
 
     /// Appends `value` to the object, on the condition that the object still has the revision in
-    /// `read`.
+    /// `last_read`.
     pub async fn update(
         &self,
         namespace: &str,
-        key: &str,
-        read: &Register,
+        name: &str,
+        last_read: &Register,
         value: &str,
         time_limit: Duration,
     ) -> Outcome {
-        let mut values = read.values.clone();
+        let mut values = last_read.values.clone();
         values.push(value.to_owned());
-        let body = object(namespace, key, &values, Some(read.revision));
+        let body = object(namespace, name, &values, Some(last_read.revision));
         let response = self
-            .request("PUT", &path(namespace, key), Some(&body), time_limit)
+            .request("PUT", &path(namespace, name), Some(&body), time_limit)
             .await;
         self.write_outcome(response)
     }
@@ -262,7 +268,7 @@ impl Client {
     fn write_outcome(&self, response: Result<(StatusCode, Value), NoResponse>) -> Outcome {
         match response {
             Ok((StatusCode::OK | StatusCode::CREATED, value)) => {
-                register(&value).map_or(Outcome::Unknown, |register_state| done(&register_state))
+                register(&value).map_or(Outcome::Unknown, |state| success_outcome(&state))
             }
             Ok((StatusCode::NOT_FOUND, _)) => Outcome::Absent,
             Ok((StatusCode::CONFLICT, _)) => Outcome::Conflict,
@@ -295,22 +301,21 @@ impl Client {
         let list = self
             .request_ok(
                 "GET",
-                &format!("{}?labelSelector={LABEL}", path(namespace, "")),
+                &format!("{}?labelSelector={LABEL}", collection_path(namespace)),
                 None,
             )
             .await?;
         let items = list["items"].as_array().context("a list without items")?;
-        let items = items.iter().map(|item| {
+        let list_revision = revision(&list).context("a list without a revision")?;
+        let mut objects = Vec::new();
+        for item in items {
             let name = item["metadata"]["name"]
                 .as_str()
                 .context("an object without a name")?;
-            Ok((
-                name.to_owned(),
-                register(item).context("an object that the load did not write")?,
-            ))
-        });
-        let revision = revision(&list).context("a list without a revision")?;
-        Ok((revision, items.collect::<anyhow::Result<_>>()?))
+            let state = register(item).context("an object that the load did not write")?;
+            objects.push((name.to_owned(), state));
+        }
+        Ok((list_revision, objects))
     }
 
     /// Watches the load's objects. The response has one JSON event per line.
@@ -331,20 +336,33 @@ impl Client {
         namespace: &str,
         query: &str,
     ) -> anyhow::Result<http::Response<Body>> {
-        let uri = format!("{}?watch=1&{query}", path(namespace, ""));
+        let uri = format!("{}?watch=1&{query}", collection_path(namespace));
         let request = Request::get(uri).body(Body::empty())?;
-        let response =
-            tokio::time::timeout(Duration::from_secs(10), self.http.send(request)).await??;
-        Ok(response)
+        self.response_head(request, Duration::from_secs(10)).await
+    }
+
+    /// Sends a request, and returns the response without waiting for its body.
+    async fn response_head(
+        &self,
+        request: Request<Body>,
+        time_limit: Duration,
+    ) -> anyhow::Result<http::Response<Body>> {
+        let result = tokio::time::timeout(time_limit, self.http.send(request)).await?;
+        Ok(result?)
     }
 }
 
+fn collection_path(namespace: &str) -> String {
+    format!("/api/v1/namespaces/{namespace}/configmaps")
+}
+
+/// The path of a ConfigMap, or of the collection if `name` is empty.
 pub fn path(namespace: &str, name: &str) -> String {
-    let path = format!("/api/v1/namespaces/{namespace}/configmaps");
+    let collection = collection_path(namespace);
     if name.is_empty() {
-        path
+        collection
     } else {
-        format!("{path}/{name}")
+        format!("{collection}/{name}")
     }
 }
 
@@ -377,12 +395,12 @@ pub fn revision(object: &Value) -> Option<u64> {
     object["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }
 
-/// The outcome of an operation that succeeded and returned `register`.
-fn done(register: &Register) -> Outcome {
-    match register.values.last() {
+/// The outcome of an operation that succeeded and returned `state`.
+fn success_outcome(state: &Register) -> Outcome {
+    match state.values.last() {
         Some(value) => Outcome::Done {
             value: value.clone(),
-            revision: register.revision,
+            revision: state.revision,
         },
         None => Outcome::Unknown,
     }
@@ -398,18 +416,19 @@ struct NoResponse {
 }
 
 impl<E: std::error::Error + 'static> From<&E> for NoResponse {
+    /// Walks the chain of causes, to collect their messages and to find a failure to connect.
     fn from(error: &E) -> Self {
-        let (mut unsent, mut message) = (false, error.to_string());
-        let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
-        while let Some(error) = cause {
-            if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
-                unsent = error.is_connect();
+        let mut unsent = false;
+        let mut messages = Vec::new();
+        let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
+        while let Some(cause) = next {
+            messages.push(cause.to_string());
+            if let Some(http_error) = cause.downcast_ref::<hyper_util::client::legacy::Error>() {
+                unsent = http_error.is_connect();
             }
-            cause = error.source();
-            if let Some(cause) = cause {
-                message = format!("{message}: {cause}");
-            }
+            next = cause.source();
         }
+        let message = messages.join(": ");
         NoResponse { unsent, message }
     }
 }

@@ -25,7 +25,8 @@ const SECTOR: usize = 512;
 pub struct File {
     pub bytes: Vec<u8>,
     /// For each sector that was written since the last sync, its contents before each of those
-    /// writes.
+    /// writes, oldest first. If a synced sector A is overwritten with B and then with C, this has
+    /// `[A, B]`, and `bytes` has C.
     versions: BTreeMap<usize, Vec<[u8; SECTOR]>>,
     /// The file's length at the last sync.
     durable_len: usize,
@@ -208,6 +209,7 @@ impl Disk {
             Some(Node::Dir(_)) => true,
             None => return,
         };
+        // Forget the changes that are now durable: those in this directory, or to this file's name.
         self.unsynced_entries.retain(|change| {
             if is_dir {
                 change.dir != inode
@@ -233,11 +235,10 @@ impl Disk {
         let mut losses = Losses::default();
         let mut kept = choose(self.unsynced_entries.len());
         // Never keep only the first half of an exchange.
-        kept += usize::from(
-            self.unsynced_entries
-                .get(kept)
-                .is_some_and(|change| change.completes_exchange),
-        );
+        let first_undone = self.unsynced_entries.get(kept);
+        if first_undone.is_some_and(|change| change.completes_exchange) {
+            kept += 1;
+        }
         for undone in self.unsynced_entries.split_off(kept).into_iter().rev() {
             self.set_name(undone.dir, &undone.name, undone.before);
             losses.undone_entries += 1;
@@ -266,25 +267,30 @@ impl File {
 
     /// Applies a power failure to this file. `choose` is as in `Disk::lose_power`.
     fn cut(&mut self, choose: &mut dyn FnMut(usize) -> usize, losses: &mut Losses) {
-        let (short, long) = (
-            self.durable_len.min(self.bytes.len()),
-            self.durable_len.max(self.bytes.len()),
-        );
-        let length = match self.bytes.len() < self.durable_len {
-            // A truncation is atomic.
-            true => [long, short][choose(1)],
-            false => short + choose(long - short),
+        // First choose the file's length, between its synced length and its current one.
+        let short = self.durable_len.min(self.bytes.len());
+        let long = self.durable_len.max(self.bytes.len());
+        let length = if self.bytes.len() < self.durable_len {
+            // A truncation is atomic, so it counts as one change.
+            let is_truncation_kept = choose(1) == 1;
+            if is_truncation_kept { short } else { long }
+        } else {
+            short + choose(long - short)
         };
+        // Make room for the sectors of an undone truncation. Then choose each sector's contents.
         self.bytes.resize(long, 0);
         for (sector, versions) in std::mem::take(&mut self.versions) {
             losses.unsynced += 1;
-            let version = choose(versions.len());
+            // `versions[n]` is the sector after `n` writes. If all survive, `bytes` is correct.
+            let surviving_writes = choose(versions.len());
+            let is_reverted = surviving_writes < versions.len();
             let begin = sector * SECTOR;
             let end = (begin + SECTOR).min(self.bytes.len());
-            if version < versions.len() && begin < end {
-                self.bytes[begin..end].copy_from_slice(&versions[version][..end - begin]);
+            if is_reverted && begin < end {
+                self.bytes[begin..end].copy_from_slice(&versions[surviving_writes][..end - begin]);
             }
-            losses.lost += usize::from(version < versions.len() || end > length);
+            // A sector also counts as lost if the chosen length cuts it off.
+            losses.lost += usize::from(is_reverted || end > length);
         }
         self.bytes.truncate(length);
         self.durable_len = length;

@@ -43,6 +43,7 @@ pub struct Damage {
 }
 
 impl Damage {
+    /// Returns `trials` damages of one kind, which hit the files in turn.
     pub fn all(how: DamageKind, trials: usize) -> Vec<Self> {
         (0..trials).map(|file| Damage { how, file }).collect()
     }
@@ -64,9 +65,9 @@ impl FuseDisk {
     }
 
     async fn response(&mut self) -> anyhow::Result<String> {
-        let line = timeout(TIMEOUT, self.responses.next_line()).await;
-        line.context("the disk does not respond")??
-            .context("the disk's process has exited")
+        let in_time = timeout(TIMEOUT, self.responses.next_line()).await;
+        let read = in_time.context("the disk does not respond")?;
+        read?.context("the disk's process has exited")
     }
 }
 
@@ -141,11 +142,11 @@ impl Faults {
         };
         let response = self.disk_of(host)?.send(&command).await?;
         let numbers: Vec<&str> = response.split(' ').collect();
-        let [unsynced, lost, names] = numbers[..] else {
+        let [unsynced, lost, undone] = numbers[..] else {
             anyhow::bail!("the disk says {response:?}")
         };
         Ok(format!(
-            "{lost} of {unsynced} unsynced sectors are lost; {names} directory changes are undone"
+            "{lost} of {unsynced} unsynced sectors are lost; {undone} directory changes are undone"
         ))
     }
 
@@ -190,9 +191,9 @@ impl Faults {
         if copy_dir.exists() {
             std::fs::remove_dir_all(&copy_dir)?;
         }
-        copy(&store, &copy_dir)?;
+        copy_tree(&store, &copy_dir)?;
         let mut files = Vec::new();
-        list(&store, &mut files)?;
+        collect_nonempty_files(&store, &mut files)?;
         files.sort();
         let path = &files[damage.file % files.len()];
         let mut bytes = std::fs::read(path)?;
@@ -201,11 +202,11 @@ impl Faults {
         let description = match damage.how {
             DamageKind::Flip => {
                 // Choose a byte that is in use. sled's file ends in unused zeros.
-                let used = bytes
+                let last_used = bytes
                     .iter()
                     .rposition(|byte| *byte != 0)
                     .unwrap_or(bytes.len() - 1);
-                let at = rand::rng().random_range(0..=used);
+                let at = rand::rng().random_range(0..=last_used);
                 bytes[at] ^= 1 << rand::rng().random_range(0..8);
                 format!("a bit of {name} flipped at {at} of {}", bytes.len())
             }
@@ -224,7 +225,7 @@ impl Faults {
     pub fn undo_damage(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         let store = lab.store(host);
         std::fs::remove_dir_all(&store)?;
-        copy(&undamaged_copy(lab, host), &store)
+        copy_tree(&undamaged_copy(lab, host), &store)
     }
 
     /// Resets a server's clock, and moves its datastore back to the real disk. If the datastore was
@@ -260,13 +261,13 @@ fn undamaged_copy(lab: &Lab, host: &str) -> PathBuf {
     lab.dir.join("chaos-kept").join(host)
 }
 
-fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+fn copy_tree(from: &Path, to: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &target)?;
+            copy_tree(&entry.path(), &target)?;
         } else {
             std::fs::copy(entry.path(), target)?;
         }
@@ -274,11 +275,11 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn list(dir: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
+fn collect_nonempty_files(dir: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            list(&entry.path(), files)?;
+            collect_nonempty_files(&entry.path(), files)?;
         } else if entry.metadata()?.len() > 0 {
             files.push(entry.path());
         }

@@ -2,10 +2,10 @@
 //! checks that each took effect. A server's *role* is its index in `roles`.
 //!
 //! The *load* is the clients' background traffic, whose operations are logged and checked
-//! afterwards. `load.mark(text, leader_lost)` adds an event, such as a fault, to that log.
+//! afterwards. `load.mark` adds an event, such as a fault, to that log.
 
 use crate::client::Client;
-use crate::faults::{Faults, StartResult};
+use crate::faults::{Damage, Faults, StartResult};
 use crate::history::{Action, Operation, Outcome, Restored};
 use crate::lab::Lab;
 use crate::load::Load;
@@ -25,6 +25,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size in bytes of the objects that fill a disk.
 const BULK_BYTES: usize = 300_000;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After an event that is marked so, the time until the next acknowledged write is measured.
+const LEADER_LOST: bool = true;
+const LEADER_KEPT: bool = false;
 
 mod behind;
 mod members;
@@ -42,7 +45,7 @@ pub struct ScenarioRun<'a> {
     /// Whether a link of the leader is cut. Only such a cut is certain to drop packets.
     is_leader_link_cut: bool,
     faults: Faults,
-    /// While a disk is full, the rounds of large writes, which fill the database's own free space.
+    /// The number of rounds that `write_bulk` has written. It is `None` unless a disk is full.
     bulk_rounds: Option<usize>,
     backup: Option<restore::Backup>,
     /// Whether the last `Step::Installing` failed to kill the leader during a snapshot transfer.
@@ -56,6 +59,7 @@ pub struct ScenarioRun<'a> {
 /// Whether cutting these (from, to) links leaves the leader without a two-way majority.
 fn leader_loses_quorum(links: &[(usize, usize)], servers: usize) -> bool {
     let is_cut = |from, to| links.contains(&(from, to));
+    // The leader counts towards the majority, so `servers / 2` connected followers are enough.
     let followers = (1..servers).filter(|other| !is_cut(LEADER, *other) && !is_cut(*other, LEADER));
     followers.count() < servers / 2
 }
@@ -86,65 +90,27 @@ impl<'a> ScenarioRun<'a> {
             .context("roles are not known yet, or the lab has too few servers")
     }
 
-    fn names(&self, role: &[usize]) -> anyhow::Result<Vec<String>> {
-        role.iter().map(|role| self.name(*role)).collect()
+    fn names(&self, roles: &[usize]) -> anyhow::Result<Vec<String>> {
+        roles.iter().map(|role| self.name(*role)).collect()
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     pub async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         match step {
             Step::Roles => self.roles = self.wait_for_roles().await?,
-            Step::Kill(role) => {
-                let names = self.names(role)?;
-                self.kill(&names, format!("killed {names:?}"), true).await?;
+            Step::Kill(roles) => {
+                let names = self.names(roles)?;
+                let what = format!("killed {names:?}");
+                self.kill(&names, what, LEADER_LOST).await?;
             }
-            Step::Stop(role) => {
-                let name = self.name(*role)?;
-                let leads = self.lab.status().await?.leader() == Some(name.as_str());
-                let since = self.load.now();
-                self.lab.run("stop", &[&name]).await?;
-                self.load
-                    .mark_since(since, format!("stopped {name}"), leads);
-            }
-            Step::Start(role) => {
-                for name in self.names(role)? {
+            Step::Stop(role) => self.stop(*role).await?,
+            Step::Start(roles) => {
+                for name in self.names(roles)? {
                     self.lab.run("start", &[&name]).await?;
                 }
             }
-            Step::Pause(role) => {
-                let name = self.name(*role)?;
-                let since = self.load.now();
-                self.lab.run("pause", &[&name]).await?;
-                self.load
-                    .mark_since(since, format!("paused {name}"), *role == LEADER);
-                self.paused_at = since;
-                let status = self.lab.status().await?;
-                ensure!(
-                    status
-                        .servers()
-                        .any(|host| host.name == name && host.paused),
-                    "{name} is not paused"
-                );
-            }
+            Step::Pause(role) => self.pause(*role).await?,
             Step::Resume(role) => self.resume(*role).await?,
-            Step::Cut(links) => {
-                let before = self.lab.status().await?.cuts.len();
-                let since = self.load.now();
-                for (from, to) in links {
-                    let (from, to) = (self.name(*from)?, self.name(*to)?);
-                    self.lab.run("cut", &["--one-way", &from, &to]).await?;
-                }
-                self.is_leader_link_cut |= links.iter().any(|(a, b)| [*a, *b].contains(&LEADER));
-                let leader_lost = leader_loses_quorum(links, self.clients.len());
-                let what = format!("cut {links:?} of {:?}", self.roles);
-                self.load.mark_since(since, what, leader_lost);
-                let cuts = self.lab.status().await?.cuts.len() - before;
-                ensure!(
-                    cuts == links.len(),
-                    "{cuts} cuts instead of {}",
-                    links.len()
-                );
-            }
+            Step::Cut(links) => self.cut_links(links).await?,
             Step::Delay(pairs) => {
                 for (a, b) in pairs {
                     let (a, b) = (self.name(*a)?, self.name(*b)?);
@@ -156,48 +122,21 @@ impl<'a> ScenarioRun<'a> {
                 let (was, status) = (self.name(LEADER)?, self.lab.status().await?);
                 ensure!(status.leader() == Some(&was), "{was} no longer leads");
             }
-            Step::Heal => {
-                let cuts = self.lab.status().await?.cuts;
-                let dropped: u64 = cuts.iter().map(|cut| cut.dropped).sum();
-                let must_drop = std::mem::take(&mut self.is_leader_link_cut);
-                ensure!(dropped > 0 || !must_drop, "the cuts dropped no packet");
-                self.lab.run("heal", &[]).await?;
-                self.load.mark("healed".to_owned(), false);
-            }
+            Step::Heal => self.heal_all_links().await?,
             Step::Mend(a, b) => {
                 let (a, b) = (self.name(*a)?, self.name(*b)?);
                 self.lab.run("heal", &[&a, &b]).await?;
-                self.load.mark(format!("healed {a} and {b}"), false);
+                self.load.mark(format!("healed {a} and {b}"), LEADER_KEPT);
             }
-            Step::OtherLeader => {
-                let former = self.name(LEADER)?;
-                self.write_bulk(async |run: &Self| {
-                    let status = run.lab.status().await?;
-                    Ok(status.leader().is_some_and(|leader| leader != former))
-                })
-                .await?;
-                self.until("another server leads", async |run: &Self| {
-                    let status = run.lab.status().await?;
-                    Ok(status.leader().is_some_and(|leader| leader != former))
-                })
-                .await?;
-            }
-            Step::Written(count) => {
-                let since = self.load.now();
-                self.within(
-                    RECOVERY_TIMEOUT,
-                    "writes are accepted",
-                    async |run: &Self| Ok(run.load.written_since(since) >= *count),
-                )
-                .await?;
-            }
+            Step::OtherLeader => self.wait_for_other_leader().await?,
+            Step::Written(count) => self.wait_for_writes(*count).await?,
             Step::Unwritten(time) => {
                 let since = self.load.now();
                 sleep(*time).await;
                 let written = self.load.written_since(since);
                 ensure!(written == 0, "{written} writes without a majority");
             }
-            Step::Ready => self.ready().await?,
+            Step::Ready => self.wait_until_ready().await?,
             Step::Load(time) => sleep(*time).await,
             Step::Remove(role) => self.remove(*role).await?,
             Step::Rejoin(role) => self.rejoin(*role).await?,
@@ -209,57 +148,36 @@ impl<'a> ScenarioRun<'a> {
             }
             Step::OutOfTouch(role) => self.check_partitioned(*role).await?,
             Step::Refused => self.check_writes_refused().await?,
-            Step::Clock(role, seconds) => {
-                let name = self.name(*role)?;
-                self.faults.move_clock(self.lab, &name, *seconds)?;
-                let offset = self.clock_offset(&name).await?;
-                ensure!(
-                    (offset - seconds).abs() < 600,
-                    "the clock of {name} differs by {offset} s and not by {seconds} s; only a program with the feature test-hooks can move it"
-                );
-                self.load
-                    .mark(format!("moved the clock of {name} by {seconds} s"), false);
-            }
-            Step::Loose(role) => {
-                for name in self.names(role)? {
-                    self.lab.run("stop", &[&name]).await?;
-                    self.faults.move_to_fuse_disk(self.lab, &name).await?;
-                    self.lab.run("start", &[&name]).await?;
-                    self.ready().await?;
-                }
-            }
+            Step::Clock(role, seconds) => self.move_clock(*role, *seconds).await?,
+            Step::Loose(roles) => self.move_to_fuse_disks(roles).await?,
             Step::Slow(role, time) => {
                 let name = self.name(*role)?;
                 self.faults.slow(&name, *time).await?;
-                let millis = time.as_millis();
-                self.load
-                    .mark(format!("a sync of {name} takes {millis} ms"), false);
+                let what = format!("a sync of {name} takes {} ms", time.as_millis());
+                self.load.mark(what, LEADER_KEPT);
             }
-            Step::PowerCut(role) => self.cut_power(self.names(role)?, false).await?,
-            Step::PowerLost(role) => self.cut_power(self.names(role)?, true).await?,
-            Step::Small(role) => {
-                let name = self.name(*role)?;
-                self.lab.run("stop", &[&name]).await?;
-                self.faults.move_to_small_disk(self.lab, &name).await?;
-                self.lab.run("start", &[&name]).await?;
-                self.ready().await?;
+            Step::PowerCut(roles) | Step::PowerLost(roles) => {
+                let loses_all = matches!(step, Step::PowerLost(_));
+                self.cut_power(self.names(roles)?, loses_all).await?;
             }
+            Step::Small(role) => self.move_to_small_disk(*role).await?,
             Step::Fill(role) => {
                 let name = self.name(*role)?;
                 self.faults.fill(self.lab, &name).await?;
-                self.load.mark(format!("filled the disk of {name}"), false);
+                let what = format!("filled the disk of {name}");
+                self.load.mark(what, LEADER_KEPT);
                 self.bulk_rounds.get_or_insert(0);
             }
             Step::Free(role) => {
                 let name = self.name(*role)?;
                 self.faults.free(self.lab, &name).await?;
-                self.load.mark(format!("freed the disk of {name}"), false);
+                let what = format!("freed the disk of {name}");
+                self.load.mark(what, LEADER_KEPT);
                 self.bulk_rounds = None;
             }
             Step::Damage { who, how, trials } => {
                 let name = self.name(*who)?;
-                let trials = crate::faults::Damage::all(*how, *trials);
-                for damage in trials {
+                for damage in Damage::all(*how, *trials) {
                     self.damage(&name, damage).await?;
                 }
             }
@@ -274,6 +192,115 @@ impl<'a> ScenarioRun<'a> {
             Step::Claims(role, within) => self.wait_for_leader_claim(*role, *within).await?,
         }
         Ok(())
+    }
+
+    async fn stop(&self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
+        let leader_lost = self.lab.status().await?.leader() == Some(name.as_str());
+        let since = self.load.now();
+        self.lab.run("stop", &[&name]).await?;
+        let what = format!("stopped {name}");
+        self.load.mark_since(since, what, leader_lost);
+        Ok(())
+    }
+
+    async fn pause(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
+        let since = self.load.now();
+        self.lab.run("pause", &[&name]).await?;
+        let what = format!("paused {name}");
+        self.load.mark_since(since, what, role == LEADER);
+        self.paused_at = since;
+        let status = self.lab.status().await?;
+        let mut paused = status.servers().filter(|host| host.paused);
+        ensure!(paused.any(|host| host.name == name), "{name} is not paused");
+        Ok(())
+    }
+
+    async fn cut_links(&mut self, links: &[(usize, usize)]) -> anyhow::Result<()> {
+        let before = self.lab.status().await?.cuts.len();
+        let since = self.load.now();
+        for (from, to) in links {
+            let (from, to) = (self.name(*from)?, self.name(*to)?);
+            self.lab.run("cut", &["--one-way", &from, &to]).await?;
+        }
+        self.is_leader_link_cut |= links.iter().any(|(a, b)| *a == LEADER || *b == LEADER);
+        let leader_lost = leader_loses_quorum(links, self.clients.len());
+        let what = format!("cut {links:?} of {:?}", self.roles);
+        self.load.mark_since(since, what, leader_lost);
+        let cuts = self.lab.status().await?.cuts.len() - before;
+        let wanted = links.len();
+        ensure!(cuts == wanted, "{cuts} cuts instead of {wanted}");
+        Ok(())
+    }
+
+    async fn heal_all_links(&mut self) -> anyhow::Result<()> {
+        let cuts = self.lab.status().await?.cuts;
+        let dropped: u64 = cuts.iter().map(|cut| cut.dropped).sum();
+        let must_drop = std::mem::take(&mut self.is_leader_link_cut);
+        ensure!(dropped > 0 || !must_drop, "the cuts dropped no packet");
+        self.lab.run("heal", &[]).await?;
+        self.load.mark("healed".to_owned(), LEADER_KEPT);
+        Ok(())
+    }
+
+    async fn wait_for_other_leader(&mut self) -> anyhow::Result<()> {
+        let former = self.name(LEADER)?;
+        // If the leader's disk is full, the leader fails only after large writes.
+        self.write_bulk(async |run: &Self| run.has_other_leader(&former).await)
+            .await?;
+        self.until("another server leads", async |run: &Self| {
+            run.has_other_leader(&former).await
+        })
+        .await
+    }
+
+    async fn has_other_leader(&self, former: &str) -> anyhow::Result<bool> {
+        let status = self.lab.status().await?;
+        Ok(status.leader().is_some_and(|leader| leader != former))
+    }
+
+    async fn wait_for_writes(&self, count: usize) -> anyhow::Result<()> {
+        let since = self.load.now();
+        let what = "writes are accepted";
+        self.within(RECOVERY_TIMEOUT, what, async |run: &Self| {
+            Ok(run.load.written_since(since) >= count)
+        })
+        .await
+    }
+
+    async fn move_clock(&mut self, role: usize, seconds: i64) -> anyhow::Result<()> {
+        const TOLERANCE_SECONDS: i64 = 600;
+        let name = self.name(role)?;
+        self.faults.move_clock(self.lab, &name, seconds)?;
+        let server_time = self.clients[&name].clock().await?;
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
+        let offset = server_time - now.as_secs() as i64;
+        ensure!(
+            (offset - seconds).abs() < TOLERANCE_SECONDS,
+            "the clock of {name} differs by {offset} s and not by {seconds} s; only a program with the feature test-hooks can move it"
+        );
+        let what = format!("moved the clock of {name} by {seconds} s");
+        self.load.mark(what, LEADER_KEPT);
+        Ok(())
+    }
+
+    async fn move_to_fuse_disks(&mut self, roles: &[usize]) -> anyhow::Result<()> {
+        for name in self.names(roles)? {
+            self.lab.run("stop", &[&name]).await?;
+            self.faults.move_to_fuse_disk(self.lab, &name).await?;
+            self.lab.run("start", &[&name]).await?;
+            self.wait_until_ready().await?;
+        }
+        Ok(())
+    }
+
+    async fn move_to_small_disk(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
+        self.lab.run("stop", &[&name]).await?;
+        self.faults.move_to_small_disk(self.lab, &name).await?;
+        self.lab.run("start", &[&name]).await?;
+        self.wait_until_ready().await
     }
 
     /// Repeats `round` until it kills the leader in time, during a snapshot transfer.
@@ -293,16 +320,16 @@ impl<'a> ScenarioRun<'a> {
         anyhow::bail!("the fault came too late {tries} times")
     }
 
-    /// Kills these servers, and discards a random part of their unsynced writes, or `all` of them.
-    async fn cut_power(&mut self, names: Vec<String>, all: bool) -> anyhow::Result<()> {
+    /// Kills these servers, and discards all their unsynced writes or a random part of them.
+    async fn cut_power(&mut self, names: Vec<String>, loses_all: bool) -> anyhow::Result<()> {
         for name in &names {
             // Fail any delayed `fsync`, during which the process could not be killed.
             self.faults.fail(name).await?;
         }
         let what = format!("cut the power of {names:?}");
-        self.kill(&names, what, true).await?;
+        self.kill(&names, what, LEADER_LOST).await?;
         for name in &names {
-            let seen = self.faults.cut_power(name, all).await?;
+            let seen = self.faults.cut_power(name, loses_all).await?;
             self.notes.push(format!("{name}: {seen}"));
         }
         Ok(())
@@ -333,14 +360,10 @@ impl<'a> ScenarioRun<'a> {
         loop {
             let status = self.lab.status().await?;
             if let Some(leader) = status.leader() {
-                let others = status
-                    .servers()
-                    .map(|host| host.name.as_str())
-                    .filter(|name| *name != leader);
-                return Ok(std::iter::once(leader)
-                    .chain(others)
-                    .map(str::to_owned)
-                    .collect());
+                let others = status.servers().filter(|host| host.name != leader);
+                let mut names = vec![leader.to_owned()];
+                names.extend(others.map(|host| host.name.clone()));
+                return Ok(names);
             }
             ensure!(Instant::now() < end, "there is no leader");
             sleep(POLL_INTERVAL).await;
@@ -364,17 +387,15 @@ impl<'a> ScenarioRun<'a> {
     ) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         while !condition(self).await? {
-            ensure!(
-                Instant::now() < end,
-                "not within {} s: {what}",
-                time.as_secs()
-            );
+            let seconds = time.as_secs();
+            ensure!(Instant::now() < end, "not within {seconds} s: {what}");
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// If a disk is full, writes large objects until `enough` returns true.
+    /// If a disk is full, writes large objects until `enough` returns true. A full disk has no
+    /// effect until such writes have used up the free space inside the database's own files.
     async fn write_bulk(
         &mut self,
         enough: impl AsyncFn(&Self) -> anyhow::Result<bool>,
@@ -395,7 +416,7 @@ impl<'a> ScenarioRun<'a> {
         Ok(())
     }
 
-    async fn ready(&self) -> anyhow::Result<()> {
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
         self.until("all servers are ready", async |run: &Self| {
             for host in run.lab.status().await?.servers() {
                 let client = &run.clients[&host.name];
@@ -408,16 +429,6 @@ impl<'a> ScenarioRun<'a> {
         .await
     }
 
-    async fn wait_for_exit(&self, name: &str) -> anyhow::Result<()> {
-        self.until("the server exits by itself", async |run: &Self| {
-            let status = run.lab.status().await?;
-            Ok(status
-                .servers()
-                .any(|host| host.name == name && !host.running))
-        })
-        .await
-    }
-
     /// Resumes a paused server that has requests waiting in its socket. The server may still
     /// believe that it is the leader. The later check of the log shows whether it responded
     /// correctly.
@@ -426,7 +437,7 @@ impl<'a> ScenarioRun<'a> {
         let resume = async {
             let resumed_at = self.load.now();
             self.lab.run("resume", &[&name]).await?;
-            self.load.mark(format!("resumed {name}"), false);
+            self.load.mark(format!("resumed {name}"), LEADER_KEPT);
             anyhow::Ok(resumed_at)
         };
         // Poll `send` first, so that its read and its write begin before `resumed_at`.
@@ -434,6 +445,7 @@ impl<'a> ScenarioRun<'a> {
         let ((), resumed_at) = tokio::join!(biased; send, resume);
         let resumed_at = resumed_at?;
         let paused_at = self.paused_at;
+        // Select the operations that were sent during the pause, and returned only after it.
         let waited = move |operation: &Operation| {
             operation.server == name
                 && operation.invoked >= paused_at
@@ -447,12 +459,11 @@ impl<'a> ScenarioRun<'a> {
             async |run: &Self| Ok(run.load.count(&read) > 0 && run.load.count(&wrote) > 0),
         )
         .await?;
-        let served = self.load.count(&|operation: &Operation| {
+        let was_served = |operation: &Operation| {
             read(operation) && !matches!(operation.outcome, Outcome::Unknown | Outcome::Refused)
-        });
-        let accepted = self
-            .load
-            .count(&|operation: &Operation| wrote(operation) && operation.acknowledged().is_some());
+        };
+        let was_accepted = |write: &Operation| wrote(write) && write.acknowledged().is_some();
+        let (served, accepted) = (self.load.count(&was_served), self.load.count(&was_accepted));
         self.notes.push(format!(
             "sent to the leader while it was paused: {} reads ({served} served), {} writes ({accepted} accepted)",
             self.load.count(&read),
@@ -494,12 +505,8 @@ impl<'a> ScenarioRun<'a> {
     /// Checks that writes are refused with 507 while the disks are full, and that reads succeed.
     async fn check_writes_refused(&mut self) -> anyhow::Result<()> {
         let since = self.load.now();
-        let refusals = |run: &Self| {
-            run.clients
-                .values()
-                .map(Client::refused_as_full)
-                .sum::<u64>()
-        };
+        let refusals =
+            |run: &Self| -> u64 { run.clients.values().map(Client::refused_as_full).sum() };
         let before = refusals(self);
         self.write_bulk(async |run: &Self| Ok(refusals(run) > before))
             .await?;
@@ -526,30 +533,21 @@ impl<'a> ScenarioRun<'a> {
         Ok(())
     }
 
-    /// The seconds by which a server's clock is ahead of this machine's.
-    async fn clock_offset(&self, name: &str) -> anyhow::Result<i64> {
-        let shown = self.clients[name].clock().await?;
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-        Ok(shown - now.as_secs() as i64)
-    }
-
     /// Damages a server's files and restarts it. It must serve, or exit and name the damage.
-    async fn damage(&mut self, name: &str, damage: crate::faults::Damage) -> anyhow::Result<()> {
+    async fn damage(&mut self, name: &str, damage: Damage) -> anyhow::Result<()> {
         self.lab.run("stop", &[name]).await?;
         let description = self.faults.damage(self.lab, name, damage).await?;
         // This fails if the server exits at once, which is a valid result.
         let started = self.lab.run("start", &[name]).await;
         let client = &self.clients[name];
         let end = Instant::now() + STEP_TIMEOUT;
-        let seen = loop {
+        let start_result = loop {
             if client.ready().await {
                 break StartResult::Served;
             }
             let status = self.lab.status().await?;
-            if status
-                .servers()
-                .any(|host| host.name == name && !host.running)
-            {
+            let mut exited = status.servers().filter(|host| !host.running);
+            if exited.any(|host| host.name == name) {
                 break StartResult::Refused;
             }
             ensure!(
@@ -560,24 +558,24 @@ impl<'a> ScenarioRun<'a> {
         };
         let message = self.lab.startup_result(name)?;
         let is_repaired = message.contains("repaired: ");
-        self.notes.push(match seen {
+        self.notes.push(match start_result {
             StartResult::Served if is_repaired => {
                 format!("{description}: repaired from another server")
             }
             StartResult::Served => format!("{description}: harmless"),
             StartResult::Refused => format!("{description}: {message}"),
         });
-        if let StartResult::Refused = seen {
+        // A refusal must blame the files. Restore them, so that the scenario can continue.
+        if let StartResult::Refused = start_result {
+            let words = ["damaged", "sealed", "keys", "whole"];
             ensure!(
-                ["damaged", "sealed", "keys", "whole"]
-                    .iter()
-                    .any(|word| message.contains(word)),
+                words.iter().any(|word| message.contains(word)),
                 "{name} refused without saying that its files are damaged: {message}; its start: {started:?}"
             );
             self.faults.undo_damage(self.lab, name)?;
             self.lab.run("start", &[name]).await?;
         }
-        self.ready().await
+        self.wait_until_ready().await
     }
 
     /// Undoes all faults, and waits until every server is ready.
@@ -588,7 +586,7 @@ impl<'a> ScenarioRun<'a> {
             self.faults.undo_faults(self.lab, name).await?;
             self.lab.run("start", &[name]).await?;
         }
-        self.ready().await
+        self.wait_until_ready().await
     }
 }
 

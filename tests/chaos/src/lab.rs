@@ -15,6 +15,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The path of the clock file inside a host. The file holds the offset of the server's clock, in
 /// seconds.
 const CLOCK: &str = "/etc/caravel/clock";
+/// How many lines at the end of a log are searched for a repair.
+const REPAIR_SEARCH_LINES: usize = 60;
 
 pub struct Lab {
     pub program: PathBuf,
@@ -62,7 +64,7 @@ impl Lab {
     }
 
     /// Prepares a `caravel` command. The servers that it starts read their host's clock file.
-    fn program(&self) -> Command {
+    fn caravel_command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
             .env_remove("KUBECONFIG")
@@ -73,7 +75,7 @@ impl Lab {
 
     /// Prepares `caravel lab VERB --dir DIR ARGS...`. The first of `args` is the verb.
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = self.program();
+        let mut command = self.caravel_command();
         let (verb, rest) = args.split_first().unwrap_or((&"status", &[]));
         command
             .args(["lab", verb, "--dir"])
@@ -89,14 +91,14 @@ impl Lab {
 
     /// Runs a command on a host, and returns its output.
     pub async fn exec(&self, host: &str, words: &[&str]) -> anyhow::Result<String> {
-        let script = words.join(" ");
+        let command_line = words.join(" ");
         let mut command = self.command(&[&["exec", host, "--"], words].concat());
         let out = tokio::time::timeout(COMMAND_TIMEOUT, command.output())
             .await
-            .with_context(|| format!("on {host} this timed out: {script}"))??;
+            .with_context(|| format!("on {host} this timed out: {command_line}"))??;
         anyhow::ensure!(
             out.status.success(),
-            "on {host}: {script}: {}",
+            "on {host}: {command_line}: {}",
             String::from_utf8_lossy(&out.stderr).trim()
         );
         Ok(String::from_utf8_lossy(&out.stdout).into_owned())
@@ -106,10 +108,13 @@ impl Lab {
     /// takes longer than an election, which would spoil the timing of a test.
     pub fn kill(&self, host: &str) -> anyhow::Result<()> {
         let pid_file = std::fs::read_to_string(self.dir.join("pids").join(host))?;
-        let (pid, start) = pid_file.trim().split_once(' ').context("read a process")?;
+        let (pid, start_time) = pid_file.trim().split_once(' ').context("read a process")?;
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         // The start time in the PID file shows that the ID has not been reused by another process.
-        anyhow::ensure!(stat.contains(&format!(" {start} ")), "{host} does not run");
+        anyhow::ensure!(
+            stat.contains(&format!(" {start_time} ")),
+            "{host} does not run"
+        );
         kill(Pid::from_raw(pid.parse()?), Signal::SIGKILL).with_context(|| format!("kill {host}"))
     }
 
@@ -131,30 +136,37 @@ impl Lab {
     /// Returns the log line with the result of a server's last start: either a fatal error, or "the
     /// server is up". If that start repaired something, the repair's log line is prepended.
     pub fn startup_result(&self, host: &str) -> anyhow::Result<String> {
-        let log = std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))?;
-        let lines: Vec<&str> = log.lines().collect();
-        let is_result =
-            |line: &&&str| line.contains("caravel: ") || line.contains("the server is up");
-        let result_index = lines.iter().rposition(|line| is_result(&line));
+        let log = self.read_log(host)?;
+        let result = log
+            .lines()
+            .rfind(|line| line.contains("caravel: ") || line.contains("the server is up"))
+            .unwrap_or_default();
         // A server logs its repairs before it logs that it is up. Search the last lines, back to
         // the previous shutdown.
-        let repair = lines[lines.len().saturating_sub(60)..]
-            .iter()
+        let repair = log
+            .lines()
             .rev()
+            .take(REPAIR_SEARCH_LINES)
             .take_while(|line| !line.contains("received a shutdown signal"))
             .find(|line| line.contains("repaired: "));
-        let last = result_index.map_or("", |index| lines[index]);
-        Ok(repair.map_or(last.to_owned(), |repair| format!("{repair} {last}")))
+        Ok(match repair {
+            Some(repair) => format!("{repair} {result}"),
+            None => result.to_owned(),
+        })
     }
 
     /// Counts the lines of a host's log that contain `what`.
     pub fn count_log_lines(&self, host: &str, what: &str) -> anyhow::Result<usize> {
-        let log = std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))?;
+        let log = self.read_log(host)?;
         Ok(log.lines().filter(|line| line.contains(what)).count())
     }
 
+    fn read_log(&self, host: &str) -> std::io::Result<String> {
+        std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))
+    }
+
     async fn run_caravel(&self, args: &[&str], flags: &[(&str, &Path)]) -> anyhow::Result<String> {
-        let mut command = self.program();
+        let mut command = self.caravel_command();
         command.args(args);
         for (flag, value) in flags {
             command.arg(flag).arg(value);
@@ -197,7 +209,7 @@ impl Lab {
     /// Returns the output of `caravel doctor`, even if it finds problems and so exits with an
     /// error.
     pub async fn doctor(&self) -> anyhow::Result<String> {
-        let mut command = self.program();
+        let mut command = self.caravel_command();
         command
             .args(["doctor", "--kubeconfig"])
             .arg(self.kubeconfig());
@@ -222,15 +234,15 @@ impl Lab {
 
     /// Empties a server's disk and gives it a new join token, so that it joins as a new member.
     pub async fn reset_with_token(&self, host: &str) -> anyhow::Result<()> {
-        let host = self.dir.join("hosts").join(host);
+        let host_dir = self.dir.join("hosts").join(host);
         let token = self.admin(&["token", "create", "--role", "server"]).await?;
-        let disk = host.join("lib/server");
+        let disk = host_dir.join("lib/server");
         if disk.exists() {
             std::fs::remove_dir_all(disk).context("empty the server's disk")?;
         }
-        std::fs::write(host.join("etc/join-token"), token).context("write the token")?;
+        std::fs::write(host_dir.join("etc/join-token"), token).context("write the token")?;
         // The server that created the cluster has no `join` addresses in its configuration.
-        let config = host.join("etc/config.yaml");
+        let config = host_dir.join("etc/config.yaml");
         let mut text = std::fs::read_to_string(&config)?;
         if !text.contains("\njoin:") {
             text.push_str("token-file: /etc/caravel/join-token\njoin:\n");

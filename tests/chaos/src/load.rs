@@ -36,6 +36,13 @@ pub struct LoadSettings {
     pub pinned_timeout: Duration,
 }
 
+/// The result of reading one object.
+enum ReadResult {
+    Found(Register),
+    Absent,
+    Failed,
+}
+
 pub struct Load {
     /// One client for each server.
     clients: Vec<Client>,
@@ -96,6 +103,8 @@ impl Load {
     /// if the load was stopped.
     async fn begin_operation(&self) -> bool {
         loop {
+            // Count the operation before checking `paused`. In the other order, `is_idle` could
+            // return true while a worker that has passed the check is about to send a request.
             self.in_flight.fetch_add(1, Ordering::SeqCst);
             if self.stop.load(Ordering::Relaxed) {
                 self.end_operation();
@@ -214,48 +223,38 @@ impl Load {
     /// would find no writes waiting when it resumes.
     async fn write_only(&self, worker: usize, client: &Client) {
         let time_limit = self.settings.pinned_timeout;
+        // The name and the state of the object to update. `None` makes the worker create a new one.
         let mut known: Option<(String, Register)> = None;
         for count in 1.. {
             if !self.begin_operation().await {
                 return;
             }
             let value = format!("{worker}.{count}");
-            let outcome = match &known {
-                Some((key, read)) => {
-                    self.update(client, key, read, value.clone(), time_limit)
-                        .await
+            let (outcome, key, before) = match known.take() {
+                Some((key, register)) => {
+                    let outcome = self
+                        .update(client, &key, &register, value.clone(), time_limit)
+                        .await;
+                    (outcome, key, Some(register))
                 }
                 None => {
                     let key = format!("w{worker}-{count}");
                     let outcome = self.create(client, &key, value.clone(), time_limit).await;
-                    known = Some((
-                        key,
-                        Register {
-                            values: vec![],
-                            revision: 0,
-                        },
-                    ));
-                    outcome
+                    (outcome, key, None)
                 }
             };
             self.end_operation();
             let was_served = !matches!(outcome, Outcome::Refused | Outcome::Unknown);
-            // Continue with this object only if its state is known and it is not full.
-            known = match (outcome, known) {
-                (Outcome::Done { revision, .. }, Some((key, mut read)))
-                    if read.values.len() < MAX_VALUES =>
-                {
-                    read.values.push(value);
-                    Some((key, Register { revision, ..read }))
-                }
-                (Outcome::Refused, Some((key, read))) if read.revision > 0 => Some((key, read)),
-                _ => None,
-            };
+            known = state_after_write(before, value, &outcome).map(|register| (key, register));
             self.rest(self.settings.pace * 2, was_served).await;
         }
     }
 
-    /// Runs one worker. Those with even numbers are pinned, and half of these only write.
+    /// Runs one worker, whose number decides its behaviour:
+    ///
+    /// - 0, 4, 8 and so on are pinned, and only write.
+    /// - 2, 6, 10 and so on are pinned. They read a shared object, and then usually write it.
+    /// - The odd numbers do the same, but are roaming.
     async fn work(&self, worker: usize) {
         if worker.is_multiple_of(4) {
             let pinned_client = &self.clients[worker / 4 % self.clients.len()];
@@ -275,7 +274,7 @@ impl Load {
             let slot = rand::rng().random_range(0..SLOTS);
             let generation = self.generations[slot].load(Ordering::Relaxed);
             let key = format!("r{slot}-{generation}");
-            let read = self
+            let read_result = self
                 .read(
                     pinned_client.unwrap_or_else(random_client),
                     &key,
@@ -285,41 +284,42 @@ impl Load {
             count += 1;
             let value = format!("{worker}.{count}");
             let writer = pinned_client.unwrap_or_else(random_client);
-            let mut was_served = read.is_some();
-            match read {
-                Some(Some(read)) if read.values.len() >= MAX_VALUES => {
+            let was_served = match read_result {
+                // The object is full, so its slot moves on to the next generation.
+                ReadResult::Found(register) if register.values.len() >= MAX_VALUES => {
                     let next = generation + 1;
                     self.generations[slot].fetch_max(next, Ordering::Relaxed);
+                    true
                 }
                 // Every third operation is only a read.
-                Some(Some(_)) if count % 3 == 0 => {}
-                Some(Some(read)) => {
-                    let outcome = self.update(writer, &key, &read, value, time_limit).await;
-                    was_served = outcome != Outcome::Refused;
+                ReadResult::Found(_) if count % 3 == 0 => true,
+                ReadResult::Found(register) => {
+                    let outcome = self
+                        .update(writer, &key, &register, value, time_limit)
+                        .await;
+                    outcome != Outcome::Refused
                 }
-                Some(None) => {
+                ReadResult::Absent => {
                     let outcome = self.create(writer, &key, value, time_limit).await;
-                    was_served = outcome != Outcome::Refused;
+                    outcome != Outcome::Refused
                 }
-                None => {}
-            }
+                ReadResult::Failed => false,
+            };
             self.end_operation();
             self.rest(self.settings.pace, was_served).await;
         }
     }
 
-    /// Returns `None` if the read fails, and `Some(None)` if the object does not exist.
-    async fn read(
-        &self,
-        client: &Client,
-        key: &str,
-        time_limit: Duration,
-    ) -> Option<Option<Register>> {
+    async fn read(&self, client: &Client, key: &str, time_limit: Duration) -> ReadResult {
         let invoked = self.now();
-        let (outcome, read) = client.read(&self.namespace, key, time_limit).await;
+        let (outcome, register) = client.read(&self.namespace, key, time_limit).await;
         let absent = outcome == Outcome::Absent;
         self.record(client, key, Action::Read, invoked, outcome);
-        (absent || read.is_some()).then_some(read)
+        match register {
+            Some(register) => ReadResult::Found(register),
+            None if absent => ReadResult::Absent,
+            None => ReadResult::Failed,
+        }
     }
 
     async fn create(
@@ -342,15 +342,15 @@ impl Load {
         &self,
         client: &Client,
         key: &str,
-        read: &Register,
+        register: &Register,
         value: String,
         time_limit: Duration,
     ) -> Outcome {
         let invoked = self.now();
         let outcome = client
-            .update(&self.namespace, key, read, &value, time_limit)
+            .update(&self.namespace, key, register, &value, time_limit)
             .await;
-        let expected = read.values.last().cloned().unwrap_or_default();
+        let expected = register.values.last().cloned().unwrap_or_default();
         self.record(
             client,
             key,
@@ -370,5 +370,30 @@ impl Load {
             returned: self.now(),
             outcome,
         });
+    }
+}
+
+/// Returns an object's state after a write of `value`, or `None` if that state is unknown or the
+/// object is absent or was already full. `before` is `None` if the write was a create.
+fn state_after_write(
+    before: Option<Register>,
+    value: String,
+    outcome: &Outcome,
+) -> Option<Register> {
+    match outcome {
+        Outcome::Done { revision, .. } => {
+            let mut values = before.map(|register| register.values).unwrap_or_default();
+            if values.len() >= MAX_VALUES {
+                return None;
+            }
+            values.push(value);
+            Some(Register {
+                values,
+                revision: *revision,
+            })
+        }
+        // A refused write has changed nothing.
+        Outcome::Refused => before,
+        _ => None,
     }
 }

@@ -19,40 +19,35 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use tokio::time::{Instant, sleep, timeout};
 
+/// The number of writes that must be acknowledged before the scenario's first step.
+const WARM_UP_WRITES: usize = 20;
+
 pub struct Report {
     pub history: History,
     pub verdict: Verdict,
     pub notes: Vec<String>,
 }
 
+/// Runs `scenario`. Only a failure to set it up is an error. A later failure becomes the report's
+/// first violation, so that the faults are still undone and the history is still returned.
 pub async fn run(
     lab: &Lab,
     scenario: &Scenario,
     parameters: &Parameters,
     settings: LoadSettings,
-    watchers: usize,
+    watcher_count: usize,
 ) -> anyhow::Result<Report> {
-    let clients = clients(lab).await?;
+    let clients = create_clients(lab).await?;
     let servers: Vec<Client> = clients.values().cloned().collect();
     let namespace = make_namespace(&servers, scenario.name).await?;
     let load = Load::new(servers.clone(), &namespace, settings);
-    let running_watchers = Watchers::start(&servers, &namespace, watchers);
+    let running_watchers = Watchers::start(&servers, &namespace, watcher_count);
     let mut workers = load.start();
-    // Before the scenario's steps, wait for 20 acknowledged writes.
     let mut scenario_run = ScenarioRun::new(lab, load.clone(), clients);
-    let mut failure = scenario_run.step(&Step::Written(20)).await.err();
-    if failure.is_none() {
-        for (i, step) in (scenario.steps)(parameters).iter().enumerate() {
-            if let Err(error) = scenario_run.step(step).await {
-                failure = Some(error.context(format!(
-                    "step {}: {step:?} (roles {:?})",
-                    i + 1,
-                    scenario_run.roles
-                )));
-                break;
-            }
-        }
-    }
+    let mut failure = run_steps(&mut scenario_run, scenario, parameters)
+        .await
+        .err();
+    // Clean up, even after a failed step. Errors of the clean-up are examined further below.
     let undone = scenario_run.undo_faults().await;
     load.stop();
     // `pinned_timeout` is the longest request timeout that a worker uses.
@@ -62,15 +57,16 @@ pub async fn run(
     .await;
     // A mark records when a step was performed.
     let (mut operations, marks) = load.take();
-    let collected = async {
+    // Collect the final state: the events that the watchers received, and the objects.
+    let collect_final_state = async {
         undone.context("undo the faults")?;
         workers_exited.context("the workers do not exit")?;
         let last_revision = write_last(&load, &servers, &namespace, &mut operations).await?;
         let (watched, lagging_watchers) = running_watchers.end(last_revision, STEP_TIMEOUT).await;
-        let final_objects = objects(&servers, &namespace).await?;
+        let final_objects = agreed_objects(&servers, &namespace).await?;
         Ok::<_, anyhow::Error>((watched, lagging_watchers, final_objects))
     };
-    let collected = collected.await;
+    let final_state = collect_final_state.await;
     let mut history = History {
         operations,
         marks,
@@ -78,33 +74,23 @@ pub async fn run(
         // This is set if the scenario has restored the cluster from a backup.
         restored: scenario_run.restored.take(),
     };
-    let (watched, lagging_watchers) = match collected {
+    let mut verdict = match final_state {
         Ok((watched, lagging_watchers, final_objects)) => {
             history.end = final_objects;
-            (Some(watched), lagging_watchers)
+            let mut verdict = judge(&history);
+            judge_watches(&watched, &history, lagging_watchers, &mut verdict);
+            delete_namespace(&servers, &namespace).await;
+            verdict
         }
+        // Without the final state, the history cannot be checked: every write would seem lost.
         Err(error) => {
             failure = Some(match failure {
                 Some(first) => anyhow::anyhow!("{first:#}; then: {error:#}"),
                 None => error,
             });
-            (None, 0)
+            Verdict::default()
         }
     };
-    let mut verdict = if watched.is_some() {
-        judge(&history)
-    } else {
-        Verdict::default()
-    };
-    if let Some(watched) = watched {
-        judge_watches(&watched, &history, lagging_watchers, &mut verdict);
-        let path = format!("/api/v1/namespaces/{namespace}");
-        for client in &servers {
-            if client.request_ok("DELETE", &path, None).await.is_ok() {
-                break;
-            }
-        }
-    }
     if let Some(error) = failure {
         verdict.violations.insert(0, format!("{error:#}"));
     }
@@ -115,8 +101,37 @@ pub async fn run(
     })
 }
 
+/// Waits for the load to warm up, and then carries out the steps until one fails.
+async fn run_steps(
+    scenario_run: &mut ScenarioRun<'_>,
+    scenario: &Scenario,
+    parameters: &Parameters,
+) -> anyhow::Result<()> {
+    scenario_run.step(&Step::Written(WARM_UP_WRITES)).await?;
+    for (i, step) in (scenario.steps)(parameters).iter().enumerate() {
+        if let Err(error) = scenario_run.step(step).await {
+            return Err(error.context(format!(
+                "step {}: {step:?} (roles {:?})",
+                i + 1,
+                scenario_run.roles
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the run's namespace through the first server that accepts the request.
+async fn delete_namespace(clients: &[Client], namespace: &str) {
+    let path = format!("/api/v1/namespaces/{namespace}");
+    for client in clients {
+        if client.request_ok("DELETE", &path, None).await.is_ok() {
+            break;
+        }
+    }
+}
+
 /// Creates a client for each server, by the server's name.
-async fn clients(lab: &Lab) -> anyhow::Result<BTreeMap<String, Client>> {
+async fn create_clients(lab: &Lab) -> anyhow::Result<BTreeMap<String, Client>> {
     let kubeconfig =
         std::fs::read_to_string(lab.kubeconfig()).context("read the lab's kubeconfig")?;
     let mut clients = BTreeMap::new();
@@ -193,7 +208,7 @@ async fn write_last(
 }
 
 /// Lists the objects at the end of the run, and checks that all servers have the same ones.
-async fn objects(clients: &[Client], namespace: &str) -> anyhow::Result<Vec<Final>> {
+async fn agreed_objects(clients: &[Client], namespace: &str) -> anyhow::Result<Vec<Final>> {
     let mut agreed: Option<Vec<Final>> = None;
     for client in clients {
         let (_, items) = client.list(namespace).await?;

@@ -106,6 +106,9 @@ pub enum Step {
     Claims(usize, Duration),
 }
 
+/// The usual check that the cluster accepts writes.
+const WRITES_SUCCEED: Step = Step::Written(20);
+
 /// The durations and the numbers of repetitions of the scenarios.
 #[derive(Clone, Copy, Debug)]
 pub struct Parameters {
@@ -140,10 +143,10 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Roles,
                 Step::Kill(vec![LEADER]),
                 Step::OtherLeader,
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Start(vec![LEADER]),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ];
             vec![round; parameters.kills].concat()
         },
@@ -163,12 +166,12 @@ pub const SCENARIOS: &[Scenario] = &[
                     (FOLLOWER_2, LEADER),
                 ]),
                 Step::OtherLeader,
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Load(parameters.hold),
                 Step::OutOfTouch(LEADER),
                 Step::Heal,
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -182,10 +185,10 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Pause(LEADER),
                 Step::OtherLeader,
                 Step::Load(parameters.pause),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Resume(LEADER),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -195,7 +198,7 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             // Each mask is a nonempty subset of the six `LINKS`.
-            sample((1..=63).collect(), parameters.cuts)
+            sample((0b00_0001..=0b11_1111).collect(), parameters.cuts)
                 .flat_map(|mask| cut_round(mask, parameters))
                 .collect()
         },
@@ -210,7 +213,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Kill(ALL.to_vec()),
                 Step::Start(ALL.to_vec()),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ];
             vec![round; 3].concat()
         },
@@ -225,7 +228,7 @@ pub const SCENARIOS: &[Scenario] = &[
                     Step::Stop(role),
                     Step::Start(vec![role]),
                     Step::Ready,
-                    Step::Written(20),
+                    WRITES_SUCCEED,
                 ]
             };
             [
@@ -252,13 +255,13 @@ pub const SCENARIOS: &[Scenario] = &[
                 ]),
                 Step::Load(parameters.hold),
                 Step::Remove(FOLLOWER_1),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Heal,
                 Step::Load(parameters.hold),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Rejoin(FOLLOWER_1),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -271,7 +274,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Roles,
                 Step::Wipe(FOLLOWER_1),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -291,7 +294,7 @@ pub const SCENARIOS: &[Scenario] = &[
                     Step::Clock(LEADER, seconds),
                     Step::Clock(FOLLOWER_1, -seconds),
                     Step::NodesStay(parameters.hold.max(Duration::from_secs(12))),
-                    Step::Written(20),
+                    WRITES_SUCCEED,
                     Step::Ready,
                 ]);
             }
@@ -309,12 +312,12 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Loose(vec![FOLLOWER_1]),
                 Step::Slow(FOLLOWER_1, slow),
                 Step::Load(parameters.hold),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Slow(FOLLOWER_1, Duration::ZERO),
                 Step::Loose(vec![LEADER]),
                 Step::Slow(LEADER, slow),
                 Step::Load(parameters.hold),
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -346,14 +349,14 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Roles,
                 Step::Fill(LEADER),
                 Step::OtherLeader,
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Fill(FOLLOWER_1),
                 Step::Fill(FOLLOWER_2),
                 Step::Refused,
                 Step::Free(LEADER),
                 Step::Free(FOLLOWER_1),
                 Step::Free(FOLLOWER_2),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Ready,
             ]
         },
@@ -369,13 +372,13 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Small(FOLLOWER_2),
                 Step::Roles,
                 Step::Fill(FOLLOWER_1),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Fill(FOLLOWER_2),
                 Step::Refused,
                 Step::Free(FOLLOWER_1),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Free(FOLLOWER_2),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Ready,
             ]
         },
@@ -396,10 +399,10 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Outgrow(FOLLOWER_1),
                 Step::Installing(FOLLOWER_1),
                 Step::OtherLeader,
-                Step::Written(20),
+                WRITES_SUCCEED,
                 Step::Start(vec![LEADER]),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ];
             vec![Step::InTime { round, tries: 5 }; parameters.kills.clamp(1, 10)]
         },
@@ -415,7 +418,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Written(100),
                 Step::Restore(FOLLOWER_1),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -433,21 +436,26 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Roles,
                 Step::Loose(vec![voter]),
                 Step::Roles,
-                Step::Written(20),
+                WRITES_SUCCEED,
+                // Let the log of `voter` fall behind.
                 Step::Cut(vec![(LEADER, voter)]),
                 Step::Load(Duration::from_millis(300)),
+                // Force an election. A sync takes 8 s, so `candidate` can win within 5 s only if
+                // `voter` responds before its vote is on the disk.
                 Step::Slow(voter, Duration::from_secs(8)),
                 Step::Cut(vec![(LEADER, candidate), (candidate, LEADER)]),
                 Step::Claims(candidate, Duration::from_secs(5)),
+                // Erase the unsynced vote, and restart `voter` connected only to the old leader.
                 Step::PowerLost(vec![voter]),
                 Step::Cut(vec![(candidate, voter), (voter, candidate)]),
                 Step::Mend(LEADER, voter),
                 Step::Slow(voter, Duration::ZERO),
                 Step::Start(vec![voter]),
+                // If there are two leaders now, the clients' operations will show it.
                 Step::Load(parameters.hold.max(Duration::from_secs(5))),
                 Step::Heal,
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -472,7 +480,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Heal,
                 Step::NodesStay(Duration::from_secs(8)),
                 Step::Ready,
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -489,9 +497,9 @@ pub const SCENARIOS: &[Scenario] = &[
             vec![
                 Step::Roles,
                 damage(DamageKind::Flip),
-                Step::Written(20),
+                WRITES_SUCCEED,
                 damage(DamageKind::Truncate),
-                Step::Written(20),
+                WRITES_SUCCEED,
             ]
         },
     },
@@ -509,12 +517,16 @@ pub const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Picks `count` evenly spaced items, or all if there are no more than that.
+/// Picks `count` evenly spaced items, or all if there are no more than that. For example, 3 of
+/// `[a, b, c, d, e, f]` are `b`, `d` and `f`.
 fn sample<T>(all: Vec<T>, count: usize) -> impl Iterator<Item = T> {
     let length = all.len();
+    // The number of picks among the first `i` items. An item is picked if it raises that number.
     let picked_before = move |i: usize| i * count.min(length) / length;
     let numbered = all.into_iter().enumerate();
-    numbered.filter_map(move |(i, item)| (picked_before(i + 1) > picked_before(i)).then_some(item))
+    numbered
+        .filter(move |(i, _)| picked_before(*i + 1) > picked_before(*i))
+        .map(|(_, item)| item)
 }
 
 /// The six directed links. Bit `i` of a `mask` says whether link `i` is cut.
@@ -538,7 +550,7 @@ fn cut_round(mask: u8, parameters: &Parameters) -> Vec<Step> {
         Step::Load(parameters.hold),
         Step::Heal,
         Step::Ready,
-        Step::Written(20),
+        WRITES_SUCCEED,
     ]
 }
 

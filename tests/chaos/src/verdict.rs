@@ -13,6 +13,9 @@ use std::fmt;
 
 mod restored;
 
+/// The `last_kept` revision of a history from which no restore has discarded writes.
+const ALL_KEPT: u64 = u64::MAX;
+
 #[derive(Debug, Default)]
 pub struct Verdict {
     pub operations: usize,
@@ -58,13 +61,15 @@ impl Verdict {
     }
 }
 
+/// Checks the reads and writes. A run with a restore from a backup is split at the restore, and
+/// `judge_part` checks each part. The watches are checked separately, by [`judge_watches`].
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = match &history.restored {
-        None => judge_part(history, u64::MAX),
+        None => judge_part(history, ALL_KEPT),
         Some(restored) => {
             let (before, after) = restored::split(history, restored);
             let mut verdict = judge_part(&before, restored.revision);
-            verdict.add(judge_part(&after, u64::MAX));
+            verdict.add(judge_part(&after, ALL_KEPT));
             restored::check_objects_kept(&history.end, restored, &mut verdict.violations);
             verdict
         }
@@ -79,7 +84,8 @@ pub fn judge(history: &History) -> Verdict {
 }
 
 /// Checks a history that does not span a restore. The acknowledged writes up to revision
-/// `last_kept` must be in its final objects, and newer ones must not.
+/// `last_kept` must be in its final objects, and newer ones must not. `last_kept` is the backup's
+/// revision for the part before a restore, and otherwise `ALL_KEPT`.
 fn judge_part(history: &History, last_kept: u64) -> Verdict {
     let operations = &history.operations;
     let writes = || {
@@ -109,6 +115,7 @@ fn judge_part(history: &History, last_kept: u64) -> Verdict {
             .violations
             .push(format!("{} stale consistent reads", verdict.stale));
     }
+    // Each object is an independent register, so linearizability is checked for each by itself.
     let mut by_key: BTreeMap<&str, Vec<Operation>> = BTreeMap::new();
     for operation in operations {
         by_key
@@ -140,13 +147,17 @@ fn check_writes_kept(history: &History, last_kept: u64, verdict: &mut Verdict) {
         .collect();
     for (key, values) in &final_objects {
         let mut distinct = BTreeSet::new();
-        for value in values.iter().filter(|value| !distinct.insert(*value)) {
-            verdict
-                .violations
-                .push(format!("{value} was written to {key} twice"));
+        for value in *values {
+            let is_first = distinct.insert(value);
+            if !is_first {
+                verdict
+                    .violations
+                    .push(format!("{value} was written to {key} twice"));
+            }
         }
     }
     for operation in &history.operations {
+        // Skip the reads, which write no value.
         let Some(value) = operation.value() else {
             continue;
         };
@@ -201,6 +212,8 @@ fn count_stale_reads(operations: &[Operation]) -> usize {
     let mut stale = 0;
     for (operation, phase) in in_time_order(operations) {
         let newest = newest.entry(&operation.key).or_default();
+        // The history is complete, so a read's result is known at its start. The result is compared
+        // with the newest revision that any client had received by then.
         match (phase, &operation.action, &operation.outcome) {
             (CallPhase::Returned, _, Outcome::Done { revision, .. }) => {
                 *newest = (*newest).max(*revision)
@@ -259,6 +272,8 @@ pub fn judge_watches(
     lagging_watchers: usize,
     verdict: &mut Verdict,
 ) {
+    // A change is known if a watcher saw it, or if its write was acknowledged. `changes` maps a
+    // revision to the object's name and the appended value.
     let mut all_revisions: BTreeSet<u64> = watched.changes.lock().keys().copied().collect();
     all_revisions.extend(
         history
@@ -266,11 +281,12 @@ pub fn judge_watches(
             .iter()
             .filter_map(Operation::acknowledged),
     );
+    // At the revision of an acknowledged write, the watchers must have seen that very write.
     for operation in &history.operations {
-        let seen = watched.changes.lock();
+        let changes = watched.changes.lock();
         let seen = operation
             .acknowledged()
-            .and_then(|revision| seen.get(&revision));
+            .and_then(|revision| changes.get(&revision));
         if seen.is_some_and(|(key, value)| {
             *key != operation.key || Some(value.as_str()) != operation.value()
         }) {
@@ -289,20 +305,18 @@ pub fn judge_watches(
             .iter()
             .filter(|item| matches!(item, Seen::Change(_)))
             .count();
+        // A watcher's first list is not a relist.
         verdict.watch.relists += seen
             .iter()
             .filter(|item| matches!(item, Seen::Listed(_)))
             .count()
             .saturating_sub(1);
-        let relisted = history
+        let relist_error = history
             .restored
             .as_ref()
-            .map(|restored| restored::check_relisted(&seen, restored));
-        for violation in [Some(watch_contract(&seen, &all_revisions)), relisted]
-            .into_iter()
-            .flatten()
-            .filter_map(Result::err)
-        {
+            .and_then(|restored| restored::check_relisted(&seen, restored).err());
+        let contract_error = watch_contract(&seen, &all_revisions).err();
+        for violation in contract_error.into_iter().chain(relist_error) {
             verdict
                 .violations
                 .push(format!("watcher {watcher}: {violation}"));
@@ -315,11 +329,18 @@ pub fn judge_watches(
     }
 }
 
-/// Checks one watcher's events against the revisions of all changes.
+/// Checks one watcher's events against the revisions of all changes. With changes at 3, 5 and 8:
+///
+/// ```text
+/// Listed(1), Change(3), Listed(8)   correct: the relist covers 5 and 8
+/// Listed(1), Change(3), Change(8)   wrong: 5 is missing
+/// Listed(3), Bookmark(5)            wrong: the change at 5 must precede this bookmark
+/// ```
 pub fn watch_contract(seen: &[Seen], all_revisions: &BTreeSet<u64>) -> Result<(), String> {
-    let mut at = None;
+    // The revision up to which the watcher has all changes.
+    let mut position = None;
     for item in seen {
-        at = Some(match (*item, at) {
+        position = Some(match (*item, position) {
             // A relist skips the changes in between, but must not go back in time.
             (Seen::Listed(revision), Some(last)) if revision < last => {
                 return Err(format!("listed revision {revision} after {last}"));

@@ -1,33 +1,43 @@
 //! Tests of the checks that judge a *history*, the record of a chaos run's client operations. A
 //! correct history passes, and each check detects its kind of violation.
 //!
-//! Times are in nanoseconds. Each update appends its value to the object. A history's field `end`
-//! has the objects as they are at the end of the run, and `marks` has events such as injected
-//! faults.
+//! Times are in nanoseconds. A history's field `end` has the objects as they are at the end of the
+//! run.
 
 use super::*;
 use crate::history::{Final, Kept, Mark, Restored};
 
-/// Builds a write that starts and returns at `times`. The value `a` is a create, and `a>b` is an
-/// update that appends `b` if the object's last value is `a`.
-fn write(key: &str, times: (Time, Time), value: &str, outcome: Outcome) -> Operation {
-    let action = match value.split_once('>') {
-        Some((expected, value)) => Action::Update {
-            expected: expected.into(),
-            value: value.into(),
-        },
-        None => Action::Create {
-            value: value.into(),
-        },
-    };
-    let (server, key) = ("s".into(), key.into());
+/// The indexes of the operations that the tests change.
+const APPEND_B: usize = 2;
+const READ_AFTER_B: usize = 4;
+const READ_AFTER_RESTORE: usize = 5;
+
+/// A change that makes a correct history wrong.
+type Corruption = fn(&mut History);
+
+/// Builds an operation on the object `k`.
+fn operation((invoked, returned): (Time, Time), action: Action, outcome: Outcome) -> Operation {
     Operation {
-        server,
-        key,
+        server: "s".into(),
+        key: "k".into(),
         action,
-        invoked: times.0,
-        returned: times.1,
+        invoked,
+        returned,
         outcome,
+    }
+}
+
+fn create(value: &str) -> Action {
+    Action::Create {
+        value: value.into(),
+    }
+}
+
+/// An update that appends `value` if the object's last value is `a`.
+fn append_to_a(value: &str) -> Action {
+    Action::Update {
+        expected: "a".into(),
+        value: value.into(),
     }
 }
 
@@ -38,13 +48,7 @@ fn done(value: &str, revision: u64) -> Outcome {
     }
 }
 
-fn read(key: &str, times: (Time, Time), outcome: Outcome) -> Operation {
-    Operation {
-        action: Action::Read,
-        ..write(key, times, "", outcome)
-    }
-}
-
+/// A correct history, in which the object is created with `a`, `b` is appended, and `c` is refused.
 fn good() -> History {
     let end = Final {
         key: "k".into(),
@@ -52,12 +56,13 @@ fn good() -> History {
     };
     History {
         operations: vec![
-            write("k", (0, 1), "a", done("a", 10)),
-            read("k", (2, 3), done("a", 10)),
-            write("k", (4, 3_000_000), "a>b", done("b", 12)),
-            write("k", (4, 6), "a>c", Outcome::Refused),
-            read("k", (3_000_001, 3_000_002), done("b", 12)),
+            operation((0, 1), create("a"), done("a", 10)),
+            operation((2, 3), Action::Read, done("a", 10)),
+            operation((4, 3_000_000), append_to_a("b"), done("b", 12)),
+            operation((4, 6), append_to_a("c"), Outcome::Refused),
+            operation((3_000_001, 3_000_002), Action::Read, done("b", 12)),
         ],
+        // The injection of one fault begins (`since`) and finishes (`at`) at 2 ns.
         marks: vec![Mark {
             since: 2,
             at: 2,
@@ -72,17 +77,12 @@ fn good() -> History {
 #[test]
 fn a_good_run_passes() {
     let verdict = judge(&good());
-    assert_eq!(verdict.violations, [""; 0]);
-    assert_eq!(
-        (
-            verdict.acknowledged,
-            verdict.refused,
-            verdict.lost,
-            verdict.stale
-        ),
-        (2, 1, 0, 0)
-    );
-    // The recovery from the one fault took 2 ms.
+    assert!(verdict.violations.is_empty(), "{:?}", verdict.violations);
+    assert_eq!(verdict.acknowledged, 2);
+    assert_eq!(verdict.refused, 1);
+    assert_eq!(verdict.lost, 0);
+    assert_eq!(verdict.stale, 0);
+    // From the fault to the acknowledgement of `b` is just under 3 ms, which is rounded down.
     assert_eq!(verdict.recoveries, [Some(2)]);
 }
 
@@ -101,7 +101,6 @@ fn recovery_lasts_from_the_start_of_a_fault_to_the_first_write_after_it() {
 
 #[test]
 fn each_check_detects_its_violation() {
-    type Corruption = fn(&mut History);
     // Each case is a part of the expected message, and a change that makes the history wrong.
     let cases: [(&str, Corruption); 6] = [
         ("lost:", |history| history.end[0].values.truncate(1)),
@@ -110,13 +109,14 @@ fn each_check_detects_its_violation() {
             history.end[0].values.push("c".into())
         }),
         ("stale", |history| {
-            history.operations[4].outcome = done("a", 10)
+            history.operations[READ_AFTER_B].outcome = done("a", 10)
         }),
         ("not linearizable", |history| {
-            history.operations[4].outcome = Outcome::Absent
+            history.operations[READ_AFTER_B].outcome = Outcome::Absent
         }),
+        // `b` was written after `a`, but has a lower revision.
         ("was acknowledged before this began", |history| {
-            history.operations[2].outcome = done("b", 9)
+            history.operations[APPEND_B].outcome = done("b", 9)
         }),
     ];
     for (expected, corrupt) in cases {
@@ -134,14 +134,12 @@ fn each_check_detects_its_violation() {
 /// is written afterwards. The restored cluster's revisions begin at 1,011.
 fn restored_history() -> History {
     let mut history = good();
-    let updated = ["a".to_owned(), "d".to_owned()];
-    let again = [
-        read("k", (4_000_001, 4_000_002), done("a", 10)),
-        write("k", (4_000_003, 4_000_004), "a>d", done("d", 1_011)),
-        read("k", (4_000_005, 4_000_006), done("d", 1_011)),
-    ];
-    history.operations.extend(again);
-    history.end[0].values = updated.to_vec();
+    history.operations.extend([
+        operation((4_000_001, 4_000_002), Action::Read, done("a", 10)),
+        operation((4_000_003, 4_000_004), append_to_a("d"), done("d", 1_011)),
+        operation((4_000_005, 4_000_006), Action::Read, done("d", 1_011)),
+    ]);
+    history.end[0].values = vec!["a".into(), "d".into()];
     history.restored = Some(Restored {
         at: 4_000_000,
         revision: 11,
@@ -158,29 +156,34 @@ fn restored_history() -> History {
 #[test]
 fn a_restore_discards_exactly_the_writes_after_the_backup() {
     let verdict = judge(&restored_history());
-    assert_eq!(verdict.violations, [""; 0]);
-    let figures = (verdict.acknowledged, verdict.after_backup, verdict.lost);
+    assert!(verdict.violations.is_empty(), "{:?}", verdict.violations);
     // The acknowledged writes are `a`, `b`, `d`, and the restore of the object, which counts as
     // one.
-    assert_eq!(figures, (4, 1, 0));
+    assert_eq!(verdict.acknowledged, 4);
+    assert_eq!(verdict.after_backup, 1);
+    assert_eq!(verdict.lost, 0);
 
-    type Corruption = fn(&mut History);
     fn restored(history: &mut History) -> &mut Restored {
         history.restored.as_mut().unwrap()
     }
     // Each case is a part of the expected message, and a change that makes the history wrong.
     let cases: [(&str, Corruption); 6] = [
+        // `a` is older than the backup, but was not restored.
         ("lost:", |history| restored(history).objects.clear()),
+        // `b` is newer than the backup, but was restored.
         ("later than the backup", |history| {
             restored(history).objects[0].values.push("b".into());
         }),
+        // A backup of revision 13 should have contained `b`.
         ("lost:", |history| restored(history).revision = 13),
+        // The restored object has a newer revision than the backup.
         ("later than the backup", |history| {
             restored(history).objects[0].revision = 12;
         }),
         ("stale", |history| {
-            history.operations[5].outcome = Outcome::Absent
+            history.operations[READ_AFTER_RESTORE].outcome = Outcome::Absent
         }),
+        // The restored value `a` has disappeared by the end.
         ("came back as", |history| {
             history.end[0].values = vec!["d".into()]
         }),
@@ -208,6 +211,7 @@ fn a_watcher_must_relist_after_a_restore() {
         Listed(1_011),
         Change(1_012)
     ]));
+    // None of these watchers lists again at a revision of the restored cluster.
     assert!(!is_valid(&[Listed(10), Change(12), Change(1_012)]));
     assert!(!is_valid(&[Listed(10), Bookmark(1_012)]));
     assert!(!is_valid(&[Listed(10), Change(12)]));
@@ -217,23 +221,26 @@ fn a_watcher_must_relist_after_a_restore() {
 fn a_watch_must_deliver_each_change_once_and_in_order() {
     use Seen::{Bookmark, Change, Listed};
     let all_revisions = BTreeSet::from([3, 5, 8, 9]);
-    // Each case is the start of the expected error, or "" for none, and what a watcher saw.
-    let cases: [(&str, &[Seen]); 11] = [
-        ("", &[]),
-        ("", &[Listed(1), Change(3), Bookmark(3), Bookmark(4)]),
-        (
-            "",
-            &[
-                Listed(1),
-                Change(3),
-                Change(5),
-                Bookmark(6),
-                Change(8),
-                Change(9),
-            ],
-        ),
-        ("", &[Listed(1), Change(3), Listed(8), Change(9)]),
-        ("", &[Listed(4), Change(5)]),
+    let valid: [&[Seen]; 5] = [
+        &[],
+        &[Listed(1), Change(3), Bookmark(3), Bookmark(4)],
+        &[
+            Listed(1),
+            Change(3),
+            Change(5),
+            Bookmark(6),
+            Change(8),
+            Change(9),
+        ],
+        // A list includes all changes up to its revision.
+        &[Listed(1), Change(3), Listed(8), Change(9)],
+        &[Listed(4), Change(5)],
+    ];
+    for seen in valid {
+        assert_eq!(watch_contract(seen, &all_revisions), Ok(()), "{seen:?}");
+    }
+    // Each case is the start of the expected error, and what a watcher saw.
+    let invalid: [(&str, &[Seen]); 6] = [
         ("revision 5 never came", &[Listed(1), Change(3), Change(8)]),
         (
             "revision 5 came after 5",
@@ -253,13 +260,8 @@ fn a_watch_must_deliver_each_change_once_and_in_order() {
             &[Listed(1), Change(3), Listed(2)],
         ),
     ];
-    for (expected, seen) in cases {
-        let found = watch_contract(seen, &all_revisions)
-            .err()
-            .unwrap_or_default();
-        assert!(
-            found.starts_with(expected) && found.is_empty() == expected.is_empty(),
-            "{seen:?}: {found:?}"
-        );
+    for (expected, seen) in invalid {
+        let error = watch_contract(seen, &all_revisions).expect_err(expected);
+        assert!(error.starts_with(expected), "{seen:?}: {error:?}");
     }
 }

@@ -62,16 +62,16 @@ impl Watchers {
     /// what they received, and the number of watchers that have not seen `revision`.
     pub async fn end(mut self, revision: u64, within: Duration) -> (Arc<Watched>, usize) {
         let end = tokio::time::Instant::now() + within;
-        let lagging = || {
+        let count_lagging = || {
             let watchers = self.watched.watchers.iter();
             watchers
                 .filter(|seen| last_revision(&seen.lock()).is_none_or(|at| at < revision))
                 .count()
         };
-        while lagging() > 0 && tokio::time::Instant::now() < end {
+        while count_lagging() > 0 && tokio::time::Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let lagging = lagging();
+        let lagging = count_lagging();
         self.tasks.shutdown().await;
         (self.watched, lagging)
     }
@@ -85,10 +85,11 @@ fn last_revision(seen: &[Seen]) -> Option<u64> {
 
 impl Watched {
     async fn watch(&self, watcher: usize, clients: &[Client], namespace: &str) {
-        let mut attempt = watcher;
+        // The watchers start on different servers.
+        let mut server_number = watcher;
         let mut position = None;
         loop {
-            let client = &clients[attempt % clients.len()];
+            let client = &clients[server_number % clients.len()];
             match position {
                 None => {
                     if let Ok((revision, _)) = client.list(namespace).await {
@@ -105,7 +106,7 @@ impl Watched {
                     WatchEnd::Ended => position = last_revision(&self.watchers[watcher].lock()),
                 },
             }
-            attempt += 1;
+            server_number += 1;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }

@@ -21,13 +21,23 @@ const RUN_MILLIS: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
 /// An upper bound on the number of disk changes while the store starts. A start makes about 50.
 const MAX_STEPS: u64 = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// A file that an open store always has, so waiting for it takes no time.
+const EXISTS_ONCE_OPEN: &str = "guard";
+/// As `min_sectors`, this makes every change to the disk count, and not only syncs.
+const EVERY_CHANGE: usize = 0;
+/// About the size of one sled segment.
+const SEGMENT_SECTORS: usize = 1000;
 
 /// The newest number of each object, by the object's name.
-type Objects = BTreeMap<String, u64>;
+type NumbersByName = BTreeMap<String, u64>;
 
-/// The FUSE file system, which stays mounted until this is dropped. The fields are its process, the
-/// pipe for its commands, and the pipe of its responses.
-struct Disk(Child, Option<ChildStdin>, BufReader<ChildStdout>);
+/// The FUSE file system, which stays mounted until this is dropped.
+struct Disk {
+    child: Child,
+    /// Closing this pipe makes the process unmount the file system and exit.
+    commands: Option<ChildStdin>,
+    responses: BufReader<ChildStdout>,
+}
 
 impl Disk {
     fn mount(dir: &Path) -> Self {
@@ -40,19 +50,23 @@ impl Disk {
             .unwrap();
         let commands = child.stdin.take();
         let responses = BufReader::new(child.stdout.take().unwrap());
-        let mut disk = Disk(child, commands, responses);
+        let mut disk = Disk {
+            child,
+            commands,
+            responses,
+        };
         assert_eq!(disk.response(), "mounted");
         disk
     }
 
     fn response(&mut self) -> String {
         let mut line = String::new();
-        self.2.read_line(&mut line).unwrap();
+        self.responses.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
     }
 
     fn send(&mut self, command: &str) -> String {
-        writeln!(self.1.as_mut().unwrap(), "{command}").unwrap();
+        writeln!(self.commands.as_mut().unwrap(), "{command}").unwrap();
         self.response()
     }
 
@@ -67,8 +81,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        drop(self.1.take());
-        let _ = self.0.wait();
+        drop(self.commands.take());
+        let _ = self.child.wait();
     }
 }
 
@@ -76,9 +90,9 @@ impl Drop for Disk {
 struct StoreProcess {
     child: Child,
     /// Receives the objects that the store found, once it has opened.
-    found: Receiver<Objects>,
+    found: Receiver<NumbersByName>,
     /// The thread that collects the writes that the store has acknowledged.
-    wrote: Option<JoinHandle<Objects>>,
+    write_collector: Option<JoinHandle<NumbersByName>>,
 }
 
 impl StoreProcess {
@@ -92,28 +106,28 @@ impl StoreProcess {
             .unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (opened, found) = mpsc::channel();
-        let wrote = Some(thread::spawn(move || {
+        let write_collector = Some(thread::spawn(move || {
             let mut lines = output.lines().map_while(Result::ok).peekable();
             // The store prints the objects that it found, then the line `open`, and then its
             // writes.
-            let recovered = objects(iter::from_fn(|| lines.next_if(|line| line != "open")));
+            let recovered = parse_numbers(iter::from_fn(|| lines.next_if(|line| line != "open")));
             if lines.next().is_some() {
                 let _ = opened.send(recovered);
             }
-            objects(lines)
+            parse_numbers(lines)
         }));
         StoreProcess {
             child,
             found,
-            wrote,
+            write_collector,
         }
     }
 
     /// Kills the store, and returns the writes that it had acknowledged.
-    fn kill(&mut self) -> Objects {
+    fn kill(&mut self) -> NumbersByName {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
-        self.wrote.take().unwrap().join().unwrap()
+        self.write_collector.take().unwrap().join().unwrap()
     }
 }
 
@@ -125,8 +139,8 @@ impl Drop for StoreProcess {
 }
 
 /// Parses the store's output, whose lines are `has NAME NUMBER` or `wrote NAME NUMBER`.
-fn objects(lines: impl Iterator<Item = String>) -> Objects {
-    let mut objects = Objects::new();
+fn parse_numbers(lines: impl Iterator<Item = String>) -> NumbersByName {
+    let mut objects = NumbersByName::new();
     for line in lines {
         let words: Vec<&str> = line.split(' ').collect();
         let [_, name, number] = words[..] else {
@@ -140,15 +154,17 @@ fn objects(lines: impl Iterator<Item = String>) -> Objects {
 }
 
 /// A store on a disk of its own.
-struct Machine {
+struct StoreOnDisk {
     disk: Disk,
     dir: tempfile::TempDir,
     keys: tempfile::TempDir,
-    acknowledged: Objects,
+    /// The writes that all earlier runs of the store have acknowledged.
+    acknowledged: NumbersByName,
+    /// A description of the last power failure, for the messages of failed assertions.
     last_cut: String,
 }
 
-impl Machine {
+impl StoreOnDisk {
     /// Returns `None` if the test must be skipped, because it needs root and FUSE.
     fn new() -> Option<Self> {
         if caravel_support::skip::without_root() {
@@ -159,11 +175,11 @@ impl Machine {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        Some(Machine {
+        Some(StoreOnDisk {
             disk: Disk::mount(dir.path()),
             dir,
             keys: tempfile::tempdir().unwrap(),
-            acknowledged: Objects::new(),
+            acknowledged: NumbersByName::new(),
             last_cut: "nothing yet".to_owned(),
         })
     }
@@ -173,9 +189,10 @@ impl Machine {
     }
 
     /// Asserts that `found` has every acknowledged write.
-    fn check(&self, found: &Objects) {
+    fn check(&self, found: &NumbersByName) {
         for (name, number) in &self.acknowledged {
             let (has, cut) = (found.get(name), &self.last_cut);
+            // A missing object fails too, because `None` is less than any `Some`.
             assert!(
                 has >= Some(number),
                 "{name}: wrote {number}, has {has:?}; {cut}"
@@ -183,15 +200,20 @@ impl Machine {
         }
     }
 
+    /// Starts the store, waits until it has opened, and checks that it has lost no write.
     fn open(&self, flags: &[&str]) -> StoreProcess {
         let store = StoreProcess::start(&self.data(), self.keys.path(), flags);
-        let found = store.found.recv();
-        self.check(&found.unwrap_or_else(|_| panic!("the store does not open; {}", self.last_cut)));
+        let Ok(found) = store.found.recv() else {
+            panic!("the store does not open; {}", self.last_cut);
+        };
+        self.check(&found);
         store
     }
 
+    /// Kills the store, records the writes that it acknowledged, and cuts the disk's power.
     fn cut(&mut self, mut store: StoreProcess) {
         let wrote = store.kill();
+        // If the store has opened without being checked yet, check it against the earlier runs.
         if let Ok(found) = store.found.try_recv() {
             self.check(&found);
         }
@@ -200,8 +222,8 @@ impl Machine {
     }
 
     /// Opens and checks the store, and cuts the power `run_millis` after `file` has appeared in its
-    /// directory. An open store always has the file `guard`, so that name adds no wait.
-    fn run(&mut self, file: &str, run_millis: u64, flags: &[&str]) {
+    /// directory.
+    fn run_then_cut(&mut self, file: &str, run_millis: u64, flags: &[&str]) {
         let store = self.open(flags);
         let deadline = Instant::now() + TIMEOUT;
         while !self.data().join(file).exists() {
@@ -213,13 +235,16 @@ impl Machine {
     }
 
     /// Starts the store, and cuts the power once it has made `changes` changes to the disk. If
-    /// `sectors` is above 0, only syncs of at least that many sectors count. Returns whether the
-    /// store had opened by then.
-    fn run_until_change(&mut self, changes: u64, sectors: usize, flags: &[&str]) -> bool {
-        self.disk.send(&format!("limit {changes} {sectors}"));
+    /// `min_sectors` is above 0, only syncs of at least that many sectors count. Returns whether
+    /// the store had opened by then.
+    fn run_until_change(&mut self, changes: u64, min_sectors: usize, flags: &[&str]) -> bool {
+        // From the limit on, the disk fails every change. That preserves its state until the cut.
+        self.disk.send(&format!("limit {changes} {min_sectors}"));
         let mut store = StoreProcess::start(&self.data(), self.keys.path(), flags);
         let deadline = Instant::now() + TIMEOUT;
         loop {
+            // The store may exit once the disk fails. Check for an exit before checking the limit,
+            // so that such an exit is never taken for a crash.
             let has_ended = store.child.try_wait().unwrap().is_some();
             // `left` returns how many changes remain until the limit.
             if self.disk.send("left") == "0" {
@@ -234,7 +259,9 @@ impl Machine {
             thread::sleep(Duration::from_millis(1));
         }
         let found = store.found.try_recv();
-        found.iter().for_each(|found| self.check(found));
+        if let Ok(found) = &found {
+            self.check(found);
+        }
         self.cut(store);
         self.last_cut += &format!(", after {changes} changes");
         found.is_ok()
@@ -248,24 +275,24 @@ fn cuts(default: usize) -> usize {
 
 #[test]
 fn acknowledged_writes_survive_power_failures() {
-    let Some(mut machine) = Machine::new() else {
+    let Some(mut setup) = StoreOnDisk::new() else {
         return;
     };
     for (done, run_millis) in RUN_MILLIS.iter().cycle().enumerate() {
         // A slow machine needs more runs to write that many objects.
-        let objects = machine.acknowledged.len();
+        let objects = setup.acknowledged.len();
         if done >= cuts(RUN_MILLIS.len()) && objects > 100 {
             break;
         }
         assert!(done < 10 * cuts(RUN_MILLIS.len()), "only {objects} objects");
-        machine.run("guard", *run_millis, &[]);
+        setup.run_then_cut(EXISTS_ONCE_OPEN, *run_millis, &[]);
     }
-    machine.open(&[]);
+    setup.open(&[]);
 }
 
 #[test]
 fn a_store_survives_a_power_failure_during_defragmentation() {
-    let Some(mut machine) = Machine::new() else {
+    let Some(mut setup) = StoreOnDisk::new() else {
         return;
     };
     // Defragmentation copies the database to `sled.new`, and then swaps the directories. The power
@@ -277,23 +304,23 @@ fn a_store_survives_a_power_failure_during_defragmentation() {
     ];
     for (file, max_millis) in moments.iter().cycle().take(cuts(12) + 1) {
         // `--reclaim` makes the store defragment itself continuously.
-        machine.run(file, rand::random_range(0..*max_millis), &["--reclaim"]);
+        setup.run_then_cut(file, rand::random_range(0..*max_millis), &["--reclaim"]);
     }
-    assert!(!machine.acknowledged.is_empty());
+    assert!(!setup.acknowledged.is_empty());
 }
 
 #[test]
 fn a_store_survives_a_power_failure_while_it_writes_large_objects() {
-    let Some(mut machine) = Machine::new() else {
+    let Some(mut setup) = StoreOnDisk::new() else {
         return;
     };
-    // The power fails just before a sync of at least 1,000 sectors, which is about the size of one
-    // sled segment. `--eager` moves changes from the log to sled at once.
+    // The power fails just before a sync of at least one segment. `--eager` moves changes from the
+    // log to sled at once.
     for _ in 0..cuts(8) {
-        machine.run_until_change(rand::random_range(1..16), 1000, &["--eager"]);
+        setup.run_until_change(rand::random_range(1..16), SEGMENT_SECTORS, &["--eager"]);
     }
-    machine.open(&[]);
-    assert!(!machine.acknowledged.is_empty());
+    setup.open(&[]);
+    assert!(!setup.acknowledged.is_empty());
 }
 
 /// Yields the numbers from 1 to `MAX_STEPS`, each repeated `times` times. A step is repeated
@@ -302,14 +329,16 @@ fn steps(times: usize) -> impl Iterator<Item = u64> {
     (1..=MAX_STEPS).flat_map(move |step| iter::repeat_n(step, times))
 }
 
+/// Cuts the power of a new store at its first disk change, of another at its second, and so on.
+/// The test is complete once a store has opened before the cut.
 #[test]
 fn a_store_survives_a_power_failure_at_each_step_of_its_first_start() {
     for changes in steps(cuts(2)) {
-        let Some(mut machine) = Machine::new() else {
+        let Some(mut setup) = StoreOnDisk::new() else {
             return;
         };
-        let was_open = machine.run_until_change(changes, 0, &["--reclaim"]);
-        machine.open(&[]);
+        let was_open = setup.run_until_change(changes, EVERY_CHANGE, &["--reclaim"]);
+        setup.open(&[]);
         if was_open {
             return;
         }
@@ -320,16 +349,16 @@ fn a_store_survives_a_power_failure_at_each_step_of_its_first_start() {
 #[test]
 fn a_store_survives_a_power_failure_at_each_step_of_a_restart() {
     for changes in steps(cuts(1)) {
-        let Some(mut machine) = Machine::new() else {
+        let Some(mut setup) = StoreOnDisk::new() else {
             return;
         };
         // The first run leaves a log. The second leaves a snapshot of that log, and more log
         // entries.
         for _ in 0..2 {
-            machine.run("guard", 20, &["--reclaim"]);
+            setup.run_then_cut(EXISTS_ONCE_OPEN, 20, &["--reclaim"]);
         }
-        let was_open = machine.run_until_change(changes, 0, &["--reclaim"]);
-        machine.open(&[]);
+        let was_open = setup.run_until_change(changes, EVERY_CHANGE, &["--reclaim"]);
+        setup.open(&[]);
         if was_open {
             return;
         }

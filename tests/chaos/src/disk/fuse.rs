@@ -53,6 +53,15 @@ struct Limit {
     sectors: usize,
 }
 
+#[derive(Clone, Copy)]
+enum Change {
+    Sync {
+        inode: u64,
+    },
+    /// Any change of a file or a directory.
+    Write,
+}
+
 const NO_LIMIT: Limit = Limit {
     left: u64::MAX,
     sectors: 0,
@@ -111,9 +120,9 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
             ["cut", _] | ["lose"] => {
                 *limit.lock() = NO_LIMIT;
                 slow_syncs_fail.store(false, Ordering::Relaxed);
-                let losses = match words.get(1) {
-                    Some(seed) => disk.lock().cut(seed.parse()?),
-                    None => disk.lock().lose(),
+                let losses = match words[..] {
+                    ["cut", seed] => disk.lock().cut(seed.parse()?),
+                    _ => disk.lock().lose(),
                 };
                 writeln!(
                     stdout,
@@ -192,11 +201,15 @@ fn attributes(number: u64, node: &Node) -> FileAttr {
 }
 
 impl FuseDisk {
-    /// Counts one change against the limit, and locks the disk for it. `synced` is the inode, if
-    /// the change is a sync. Returns `None` once the limit is reached.
-    fn begin_change(&self, synced: Option<u64>) -> Option<MutexGuard<'_, Disk>> {
+    /// Counts one change against the limit, and locks the disk for it. Returns `None` once the
+    /// limit is reached.
+    fn begin_change(&self, change: Change) -> Option<MutexGuard<'_, Disk>> {
         let (disk, mut limit) = (self.disk.lock(), self.limit.lock());
-        if synced.map_or(0, |number| disk.unsynced(number)) >= limit.sectors {
+        let is_counted = match change {
+            Change::Sync { inode } => disk.unsynced(inode) >= limit.sectors,
+            Change::Write => limit.sectors == 0,
+        };
+        if is_counted {
             limit.left = limit.left.saturating_sub(1);
         }
         (limit.left > 0).then_some(disk)
@@ -210,7 +223,7 @@ impl FuseDisk {
     }
 
     fn remove(&self, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         let name = name.to_string_lossy();
@@ -230,7 +243,7 @@ impl FuseDisk {
             }
             std::thread::sleep(left.min(POLL_INTERVAL));
         }
-        let Some(mut disk) = self.begin_change(Some(number)) else {
+        let Some(mut disk) = self.begin_change(Change::Sync { inode: number }) else {
             return reply.error(Errno::EIO);
         };
         disk.sync(number);
@@ -270,7 +283,7 @@ impl Filesystem for FuseDisk {
         _: bool,
         reply: ReplyAttr,
     ) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         if let Some(size) = changes.size {
@@ -293,7 +306,7 @@ impl Filesystem for FuseDisk {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         let inode = disk.create(
@@ -324,7 +337,7 @@ impl Filesystem for FuseDisk {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         let (old, new) = (name.to_string_lossy(), newname.to_string_lossy());
@@ -343,7 +356,7 @@ impl Filesystem for FuseDisk {
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         disk.set_entry(parent.0, &name.to_string_lossy(), Some(ino.0));
@@ -368,7 +381,7 @@ impl Filesystem for FuseDisk {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         let inode = disk.create(
@@ -421,7 +434,7 @@ impl Filesystem for FuseDisk {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let Some(mut disk) = self.begin_change(None) else {
+        let Some(mut disk) = self.begin_change(Change::Write) else {
             return reply.error(Errno::EIO);
         };
         if disk.write(ino.0, offset as usize, data) {

@@ -38,6 +38,7 @@ impl ScenarioRun<'_> {
                     async move { client.write_large(&namespace, &object, OBJECT_BYTES).await },
                 );
             }
+            // Wait for the writes. Their results do not matter, only the purged index does.
             while writes.join_next().await.is_some() {}
             purged = client.metric("caravel_raft_purged_index").await?;
             if purged > last_index && round * CONCURRENT_WRITES >= MIN_WRITES {
@@ -56,40 +57,30 @@ impl ScenarioRun<'_> {
     /// snapshot. Sets `self.was_kill_late` if the snapshot was already installed by then.
     pub(super) async fn kill_leader_during_snapshot(&mut self, role: usize) -> anyhow::Result<()> {
         let name = self.name(role)?;
-        // The leader may have changed while its log was being filled, so assign the roles again.
-        let leader_first = self.wait_for_roles().await?;
-        ensure!(
-            leader_first[0] != name,
-            "{name} is the leader, although it was partitioned"
-        );
-        let others = self
-            .roles
-            .iter()
-            .filter(|server| **server != name && **server != leader_first[0]);
-        self.roles = [
-            vec![leader_first[0].clone(), name.clone()],
-            others.cloned().collect(),
-        ]
-        .concat();
+        // The leader may have changed while its log was being filled.
+        self.reassign_roles(&name).await?;
         let leader = self.name(crate::scenario::LEADER)?;
-        let sent = |run: &Self| run.lab.count_log_lines(&name, "receiving a snapshot");
+        // Follow the transfer in the follower's log. Earlier transfers have left lines there, so
+        // only a rise of a count is significant.
+        let transfers_begun = |run: &Self| run.lab.count_log_lines(&name, "receiving a snapshot");
         let installed = |run: &Self| run.lab.count_log_lines(&name, "a snapshot was installed");
-        let (sent_before, installed_before) = (sent(self)?, installed(self)?);
+        let begun_before = transfers_begun(self)?;
+        let installed_before = installed(self)?;
         self.lab.run("heal", &[]).await?;
-        let healed_at = self.load.mark("healed".to_owned(), false);
+        let is_fault = false;
+        let healed_at = self.load.mark("healed".to_owned(), is_fault);
         let end = Instant::now() + STEP_TIMEOUT;
-        while sent(self)? == sent_before {
+        while transfers_begun(self)? == begun_before {
             ensure!(Instant::now() < end, "{leader} sends {name} no snapshot");
             sleep(Duration::from_millis(5)).await;
         }
-        let since = self.load.now();
+        let kill_began = self.load.now();
         self.lab.kill(&leader)?;
         self.was_kill_late = installed(self)? > installed_before;
-        // Record the kill in the history. The last argument says whether to measure the recovery
-        // time. A kill that came too late caused an ordinary failover, which must not count for
-        // this scenario.
+        // A late kill causes an ordinary failover, which must not count for this scenario.
+        let measures_recovery = !self.was_kill_late;
         let what = format!("killed {leader} while {name} catches up");
-        let killed_at = self.load.mark_since(since, what, !self.was_kill_late);
+        let killed_at = self.load.mark_since(kill_began, what, measures_recovery);
         let millis = (killed_at - healed_at) / 1_000_000;
         self.notes.push(match self.was_kill_late {
             true => format!("again: {name} had its snapshot before {leader} was killed"),
@@ -97,8 +88,26 @@ impl ScenarioRun<'_> {
                 "{leader} was killed {millis} ms after the cut was healed, before {name} had its snapshot"
             ),
         });
-        // The signal above was sent directly, for speed. Now also run `caravel lab kill`.
+        // The signal above was sent directly, for speed. This waits until the leader has exited.
         self.lab.run("kill", &[&leader]).await.map(drop)
+    }
+
+    /// Orders `roles` again: the current leader, the partitioned `follower`, and the other servers.
+    async fn reassign_roles(&mut self, follower: &str) -> anyhow::Result<()> {
+        let leader_first = self.wait_for_roles().await?;
+        let leader = leader_first[0].as_str();
+        ensure!(
+            leader != follower,
+            "{follower} is the leader, although it was partitioned"
+        );
+        let mut roles = vec![leader.to_owned(), follower.to_owned()];
+        let others = self
+            .roles
+            .iter()
+            .filter(|server| *server != follower && *server != leader);
+        roles.extend(others.cloned());
+        self.roles = roles;
+        Ok(())
     }
 
     /// Waits until `role` reports that it is the leader, or `within` has passed. Neither result is

@@ -48,7 +48,7 @@ impl ScenarioRun<'_> {
         let follower = self.name(crate::scenario::FOLLOWER_1)?;
         let client = self.clients[&follower].clone();
         let end = Instant::now() + time;
-        let mut seen = 0;
+        let mut nodes_checked = 0;
         let mut give_up_at = Instant::now() + STEP_TIMEOUT;
         while Instant::now() < end {
             match client.request_ok("GET", "/api/v1/nodes", None).await {
@@ -59,14 +59,14 @@ impl ScenarioRun<'_> {
                         unready.is_none(),
                         "a healthy node is not ready: {unready:?}"
                     );
-                    seen += nodes.len();
+                    nodes_checked += nodes.len();
                     give_up_at = Instant::now() + STEP_TIMEOUT;
                 }
                 Err(error) => ensure!(Instant::now() < give_up_at, "{error:#}"),
             }
             sleep(POLL_INTERVAL / 2).await;
         }
-        ensure!(seen > 0, "no node was seen");
+        ensure!(nodes_checked > 0, "no node was seen");
         Ok(())
     }
 }

@@ -49,6 +49,13 @@ pub(super) struct Backup {
     container: Container,
 }
 
+impl Backup {
+    /// The lowest revision that a cluster can assign once it is restored from this backup.
+    fn lowest_new_revision(&self) -> u64 {
+        self.revision + REVISION_GAP
+    }
+}
+
 /// A container that must keep running through the restore.
 #[derive(Debug, PartialEq, Eq)]
 struct Container {
@@ -66,6 +73,7 @@ impl ScenarioRun<'_> {
             .context("the lab has no servers")
     }
 
+    /// Saves a backup while the load runs, and stores in `self.backup` all that `restore` checks.
     pub(super) async fn save_backup(&mut self) -> anyhow::Result<()> {
         let namespace = self.load.namespace().to_owned();
         self.create_secrets(&namespace).await?;
@@ -77,6 +85,7 @@ impl ScenarioRun<'_> {
             .admin(&["snapshot", "save", &file.to_string_lossy()])
             .await?;
         let meanwhile = self.load.written_since(0) - writes_before;
+        // Read the backup's revision from the listing of the saved file.
         let dir = self.lab.dir.to_string_lossy();
         let list = ["snapshot", "list", "--dir", &dir, "--output", "json"];
         let listed: Value = serde_json::from_str(&self.lab.run_local(&list).await?)?;
@@ -85,12 +94,14 @@ impl ScenarioRun<'_> {
             .as_u64()
             .context("a backup without a revision")?;
         let client = self.any_client()?.clone();
+        // Begin a paginated list, to get a continue token from before the restore.
         let first = format!("{}?limit=3", path(&namespace, ""));
         let page = client.request_ok("GET", &first, None).await?;
         let token = page["metadata"]["continue"]
             .as_str()
             .context("one page only")?;
         let second_page_url = format!("{first}&continue={token}");
+        // Fetch every object, and keep those that have not changed since the backup.
         let mut objects = BTreeMap::new();
         let paths = TEST_RESOURCES.map(|plural| format!("/api/v1/namespaces/{namespace}/{plural}"));
         for list in paths.iter().map(String::as_str).chain(CLUSTER_LISTS) {
@@ -156,7 +167,7 @@ impl ScenarioRun<'_> {
         client.request_ok("POST", &pods, Some(&body)).await?;
         let end = Instant::now() + STEP_TIMEOUT;
         loop {
-            match container(client, namespace).await {
+            match observe_container(client, namespace).await {
                 Ok(container) => return Ok(container),
                 Err(error) => ensure!(Instant::now() < end, "the pod does not run: {error:#}"),
             }
@@ -164,8 +175,13 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// Kills all servers, restores the backup on server `role`, checks the restored data, and joins
-    /// the other servers with empty disks.
+    /// Replaces the cluster by one that is restored from the backup:
+    ///
+    /// 1. Kills all servers, and pauses the load.
+    /// 2. Restores the backup on server `role`, and starts that server.
+    /// 3. Checks the restored objects and revisions, and resumes the load.
+    /// 4. Checks that a server with its old disk is refused, and joins the others with empty disks.
+    /// 5. Checks that the container has kept running throughout.
     pub(super) async fn restore(&mut self, role: usize) -> anyhow::Result<()> {
         let backup = self.backup.take().context("there is no backup")?;
         let name = self.name(role)?;
@@ -175,34 +191,75 @@ impl ScenarioRun<'_> {
             .filter(|server| **server != name)
             .cloned()
             .collect();
-        let last = self.load.newest_revision();
+        let last_old_revision = self.load.newest_revision();
         ensure!(
-            last > backup.revision,
+            last_old_revision > backup.revision,
             "nothing was written after the backup"
         );
-        let all = self.roles.clone();
-        // The flag of `kill` and `mark` says whether to measure the time until the next write.
-        self.kill(&all, format!("killed {all:?}"), false).await?;
+        self.kill_servers_and_pause_load().await?;
+        let is_fault = true;
+        let restored_at = self
+            .load
+            .mark(format!("restoring revision {}", backup.revision), is_fault);
+        self.restore_on_server(&name, &backup).await?;
+        let begun = Instant::now();
+        self.lab.run("start", &[&name]).await?;
+        let client = self.clients[&name].clone();
+        self.until("the restored server is ready", async |_: &Self| {
+            Ok(client.ready().await)
+        })
+        .await?;
+        let startup_duration = begun.elapsed();
+        let objects = self.compare(&client, &backup).await?;
+        self.check_old_revisions_expired(&client, &backup, last_old_revision)
+            .await?;
+        // The later checks of the load's operations split them at the time of the restore.
+        self.restored = Some(Restored {
+            at: restored_at,
+            revision: backup.revision,
+            since: backup.lowest_new_revision(),
+            objects,
+        });
+        self.load.set_paused(false);
+        self.notes.push(format!(
+            "{name} was ready {:.1} s after its start from the backup",
+            startup_duration.as_secs_f64()
+        ));
+        self.check_old_server_is_refused(&others[0], &client)
+            .await?;
+        for other in &others {
+            self.join_with_empty_disk(other).await?;
+        }
+        self.check_container_survived(&backup).await
+    }
+
+    /// Returns once the load is idle, because none of its writes may reach the restored server
+    /// before the objects are compared.
+    async fn kill_servers_and_pause_load(&self) -> anyhow::Result<()> {
+        let all = &self.roles;
+        let measures_failover = false;
+        self.kill(all, format!("killed {all:?}"), measures_failover)
+            .await?;
         self.load.set_paused(true);
         let end = Instant::now() + STEP_TIMEOUT;
         while !self.load.is_idle() {
             ensure!(Instant::now() < end, "the load does not stop");
             sleep(POLL_INTERVAL).await;
         }
-        let at = self
-            .load
-            .mark(format!("restoring revision {}", backup.revision), true);
+        Ok(())
+    }
+
+    /// Runs `caravel snapshot restore` on the stopped server `name`.
+    async fn restore_on_server(&self, name: &str, backup: &Backup) -> anyhow::Result<()> {
         let status = self.lab.status().await?;
         let address = status
             .servers()
             .find(|host| host.name == name)
             .map(|host| host.address.clone());
-        let (file, address) = (
-            backup.file.to_string_lossy(),
-            address.context("no address")?,
-        );
+        let address = address.context("no address")?;
+        let file = backup.file.to_string_lossy();
         let program = self.lab.program.to_string_lossy();
-        let restore = [
+        let arguments = [
             "snapshot",
             "restore",
             &file,
@@ -212,63 +269,40 @@ impl ScenarioRun<'_> {
         ];
         let output = self
             .lab
-            .exec(&name, &[&[&*program], &restore[..]].concat())
+            .exec(name, &[&[&*program], &arguments[..]].concat())
             .await?;
         ensure!(output.contains("restored: "), "restoring says {output:?}");
-        let begun = Instant::now();
-        self.lab.run("start", &[&name]).await?;
-        let client = self.clients[&name].clone();
-        self.until("the restored server is ready", async |_: &Self| {
-            Ok(client.ready().await)
+        Ok(())
+    }
+
+    async fn join_with_empty_disk(&self, name: &str) -> anyhow::Result<()> {
+        self.lab.reset_with_token(name).await?;
+        self.lab.run("start", &[name]).await?;
+        self.until("the server is a voter", async |run: &Self| {
+            let voters = run.lab.voters().await;
+            Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| voter == name)))
         })
-        .await?;
-        let start_time = begun.elapsed();
-        let since = backup.revision + REVISION_GAP;
-        let objects = self.compare(&client, &backup).await?;
-        self.check_old_revisions_expired(&client, &backup, last)
-            .await?;
-        self.restored = Some(Restored {
-            at,
-            revision: backup.revision,
-            since,
-            objects,
-        });
-        self.load.set_paused(false);
-        self.notes.push(format!(
-            "{name} was ready {:.1} s after its start from the backup",
-            start_time.as_secs_f64()
-        ));
-        self.check_old_server_is_refused(&others[0], &client)
-            .await?;
-        for other in &others {
-            self.lab.reset_with_token(other).await?;
-            self.lab.run("start", &[other]).await?;
-            self.until("the server is a voter", async |run: &Self| {
-                let voters = run.lab.voters().await;
-                Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| voter == other)))
-            })
-            .await?;
-        }
-        self.check_container_survived(&backup).await
+        .await
     }
 
     /// Compares each object of the backup with the restored one. Returns the objects that the load
     /// had written, as they were restored.
     async fn compare(&mut self, client: &Client, backup: &Backup) -> anyhow::Result<Vec<Kept>> {
         let namespace = self.load.namespace().to_owned();
-        let since = backup.revision + REVISION_GAP;
+        let lowest_new_revision = backup.lowest_new_revision();
         let (list_revision, items) = client.list(&namespace).await?;
         ensure!(
-            list_revision >= since,
+            list_revision >= lowest_new_revision,
             "revision {list_revision} after the restore of {}",
             backup.revision
         );
         let (mut same, mut changed) = (0, 0);
         for (path, bytes) in &backup.objects {
             let (status, restored_bytes) = client.get_raw(path).await?;
-            let is_newer = revision_of(&restored_bytes).is_some_and(|at| at >= since);
+            let is_newer = revision_of(&restored_bytes).is_some_and(|at| at >= lowest_new_revision);
             match (status, &restored_bytes == bytes) {
                 (200, true) => same += 1,
+                // Only a controller's new write, outside the test's namespace, is allowed.
                 (200, false) if is_newer && !path.contains(&namespace) => changed += 1,
                 _ => anyhow::bail!(
                     "{path} was {} and now has the status {status} and the body {}",
@@ -335,8 +369,9 @@ impl ScenarioRun<'_> {
         let client = self.clients[name].clone();
         let started = Instant::now();
         let mut listings = 0;
-        // On a busy machine, the server may need longer than `OLD_SERVER_WAIT` to open its store
-        // and make its first attempt.
+        // Repeat the checks for at least `OLD_SERVER_WAIT`. Continue until the members have been
+        // listed once, and the old server has tried to reach a majority. On a busy machine, it may
+        // need longer to open its store and make that attempt.
         while started.elapsed() < OLD_SERVER_WAIT || listings == 0 || attempts()? == before {
             ensure!(
                 started.elapsed() < STEP_TIMEOUT,
@@ -382,16 +417,15 @@ impl ScenarioRun<'_> {
             Ok(is_ready(&pod) && nodes.all(is_ready))
         })
         .await?;
-        let now = container(&client, &namespace).await?;
+        let now = observe_container(&client, &namespace).await?;
         ensure!(
             now == backup.container,
             "the container was {:?} and is {now:?}",
             backup.container
         );
-        self.notes.push(format!(
-            "the container kept running as process {}",
-            now.process.0
-        ));
+        let (pid, _) = now.process;
+        self.notes
+            .push(format!("the container kept running as process {pid}"));
         Ok(())
     }
 }
@@ -410,7 +444,7 @@ pub(super) fn is_ready(object: &Value) -> bool {
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-async fn container(client: &Client, namespace: &str) -> anyhow::Result<Container> {
+async fn observe_container(client: &Client, namespace: &str) -> anyhow::Result<Container> {
     let pod = client
         .request_ok(
             "GET",
@@ -426,12 +460,12 @@ async fn container(client: &Client, namespace: &str) -> anyhow::Result<Container
             .context("no container")?
             .to_owned(),
         restarts: status["restartCount"].as_u64().context("no count")?,
-        process: process(&marker(namespace))?,
+        process: find_process(&marker(namespace))?,
     })
 }
 
 /// Finds the process `sleep MARKER` on this machine. Returns its ID and its start time.
-fn process(marker: &str) -> anyhow::Result<(u32, String)> {
+fn find_process(marker: &str) -> anyhow::Result<(u32, String)> {
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry
             .file_name()
@@ -467,6 +501,7 @@ async fn paths_of(client: &Client, list: &str) -> anyhow::Result<Vec<String>> {
     let paths = items.iter().filter_map(|item| {
         let name = item["metadata"]["name"].as_str()?;
         Some(match item["metadata"]["namespace"].as_str() {
+            // For a list across all namespaces, insert the object's namespace into the path.
             Some(namespace) if !list.contains("/namespaces/") => {
                 let (group, plural) = list.rsplit_once('/')?;
                 format!("{group}/namespaces/{namespace}/{plural}/{name}")

@@ -1,15 +1,13 @@
 //! The chaos scenario that cuts the network between five servers in every possible partition, and
 //! in some asymmetric ways. For each set of cut links, it works out whether writes must succeed or
 //! must fail.
-//!
-//! `Step::Roles` numbers the servers so that the current leader is 0 (`LEADER`). `Step::Load` lets
-//! the clients run, `Step::Written(n)` waits for `n` acknowledged writes, and `Step::Unwritten`
-//! checks that no write is acknowledged.
 
 use super::{FOLLOWER_1, LEADER, Parameters, Step, sample};
 
 const SERVERS: usize = 5;
 const MAJORITY: usize = SERVERS / 2 + 1;
+/// The number of acknowledged writes that shows that the cluster works.
+const ENOUGH_WRITES: usize = 20;
 
 /// A directed link, as (from, to).
 type Link = (usize, usize);
@@ -30,24 +28,28 @@ const IRREGULAR: &[fn(usize, usize) -> bool] = &[
 ];
 
 /// Lists every partition into two or more groups, as the group number of each server. Groups are
-/// numbered in the order of their first servers, so that no partition occurs twice.
+/// numbered in the order of their first servers, so that no partition occurs twice. For example,
+/// `[0, 1, 0, 1, 2]` puts servers 0 and 2 together, 1 and 3 together, and leaves server 4 alone.
 fn partitions() -> Vec<Vec<usize>> {
     let mut all = vec![vec![0]];
+    // Add one server at a time, to each existing group and to a new group.
     for _ in 1..SERVERS {
-        all = all
-            .iter()
-            .flat_map(|groups| {
-                let new = groups.iter().max().map_or(0, |group| group + 1);
-                (0..=new).map(move |group| [&groups[..], &[group]].concat())
-            })
-            .collect();
+        let mut extended = Vec::new();
+        for groups in &all {
+            let new_group = groups.iter().max().map_or(0, |group| group + 1);
+            for group in 0..=new_group {
+                extended.push([&groups[..], &[group]].concat());
+            }
+        }
+        all = extended;
     }
+    // Drop the one result in which all servers are in group 0.
     all.retain(|groups| groups.iter().any(|group| *group > 0));
     all
 }
 
 /// The links for which `is_kept` is false.
-fn cut(is_kept: impl Fn(usize, usize) -> bool) -> Vec<Link> {
+fn cut_links(is_kept: impl Fn(usize, usize) -> bool) -> Vec<Link> {
     (0..SERVERS)
         .flat_map(|from| (0..SERVERS).map(move |to| (from, to)))
         .filter(|(from, to)| from != to && !is_kept(*from, *to))
@@ -66,23 +68,33 @@ enum Writes {
     Fail,
 }
 
+/// Every set of servers that is a majority.
+fn majorities() -> Vec<Vec<usize>> {
+    let mut sets: Vec<Vec<usize>> = vec![Vec::new()];
+    // Each server doubles the sets: every set so far occurs without it, and with it.
+    for server in 0..SERVERS {
+        for mut set in sets.clone() {
+            set.push(server);
+            sets.push(set);
+        }
+    }
+    sets.retain(|set| set.len() >= MAJORITY);
+    sets
+}
+
 fn writes(cut: &[Link]) -> Writes {
-    let are_connected = |a, b| !cut.contains(&(a, b)) && !cut.contains(&(b, a));
-    let sets = (0..1_usize << SERVERS).map(|set| {
-        let members = (0..SERVERS).filter(|a| set >> a & 1 == 1);
-        members.collect::<Vec<_>>()
-    });
-    // For each majority, count its hubs: the servers that are connected to all the others in it.
-    let majorities = sets.filter(|set| set.len() >= MAJORITY).map(|set| {
-        let reaches_all = |a: &&usize| set.iter().all(|b| are_connected(**a, *b));
-        (set.iter().filter(reaches_all).count(), set.len())
-    });
-    majorities.fold(Writes::Fail, |best, (hubs, size)| match hubs {
-        0 => best,
-        _ if hubs == size => Writes::Succeed,
-        _ if best == Writes::Succeed => best,
-        _ => Writes::MaySucceed,
-    })
+    let are_connected = |a: usize, b: usize| !cut.contains(&(a, b)) && !cut.contains(&(b, a));
+    let mut result = Writes::Fail;
+    for majority in majorities() {
+        let reaches_all = |a: &usize| majority.iter().all(|b| are_connected(*a, *b));
+        if majority.iter().all(reaches_all) {
+            return Writes::Succeed;
+        }
+        if majority.iter().any(reaches_all) {
+            result = Writes::MaySucceed;
+        }
+    }
+    result
 }
 
 /// Returns the scenario's steps. It tries at most `parameters.cuts` sets of cut links, and keeps
@@ -90,17 +102,20 @@ fn writes(cut: &[Link]) -> Writes {
 pub(super) fn rounds(parameters: &Parameters) -> Vec<Step> {
     let complete = partitions()
         .into_iter()
-        .map(|groups| cut(|a, b| groups[a] == groups[b]));
-    let all = complete.chain(IRREGULAR.iter().map(cut)).collect();
+        .map(|groups| cut_links(|a, b| groups[a] == groups[b]));
+    let all = complete.chain(IRREGULAR.iter().map(cut_links)).collect();
     sample(all, parameters.cuts)
         .flat_map(|links| {
+            // `Load` lets the clients run, `Written` waits for acknowledged writes, and `Unwritten`
+            // checks that no write is acknowledged.
             let meanwhile = match writes(&links) {
-                Writes::Succeed => vec![Step::Load(parameters.hold), Step::Written(20)],
+                Writes::Succeed => vec![Step::Load(parameters.hold), Step::Written(ENOUGH_WRITES)],
                 Writes::MaySucceed => vec![Step::Load(parameters.hold)],
                 Writes::Fail => vec![Step::Unwritten(parameters.hold)],
             };
+            // `Roles` numbers the servers so that the current leader is `LEADER`.
             let begin = vec![Step::Roles, Step::Cut(links)];
-            let end = vec![Step::Heal, Step::Ready, Step::Written(20)];
+            let end = vec![Step::Heal, Step::Ready, Step::Written(ENOUGH_WRITES)];
             [begin, meanwhile, end].concat()
         })
         .collect()
@@ -113,21 +128,26 @@ mod tests {
 
     #[test]
     fn every_partition_of_five_occurs_once() {
-        let cuts = |groups: &Vec<usize>| cut(|a, b| groups[a] == groups[b]);
+        let cuts = |groups: &Vec<usize>| cut_links(|a, b| groups[a] == groups[b]);
         let all: Vec<_> = partitions().iter().map(cuts).collect();
+        // Five servers have 52 partitions (the Bell number), one of which cuts no link.
         assert_eq!(all.len(), 51);
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), 51);
         let with = |expected| all.iter().filter(|cut| writes(cut) == expected).count();
         // The servers outside the majority can be one server (5 ways), a connected pair (10 ways),
         // or two isolated servers (10 ways).
         assert_eq!(with(Writes::Succeed), 5 + 10 + 10);
+        // No other partition has a majority.
         assert_eq!(with(Writes::Fail), 26);
     }
 
     #[test]
     fn irregular_cuts_are_classified() {
         use Writes::{Fail, MaySucceed, Succeed};
-        let seen: Vec<Writes> = IRREGULAR.iter().map(|kept| writes(&cut(kept))).collect();
+        let seen: Vec<Writes> = IRREGULAR
+            .iter()
+            .map(|kept| writes(&cut_links(kept)))
+            .collect();
         assert_eq!(
             seen,
             [

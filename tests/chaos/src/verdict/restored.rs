@@ -22,7 +22,7 @@ pub fn split(history: &History, restored: &Restored) -> (History, History) {
         _ => operation.invoked >= restored.at,
     };
     let (after, before): (Vec<_>, Vec<_>) = history.operations.iter().partition(is_later);
-    let backup = restored.objects.iter().filter_map(|object| {
+    let backup_writes = restored.objects.iter().filter_map(|object| {
         let value = object.values.last()?.clone();
         Some(Operation {
             server: "backup".to_owned(),
@@ -38,17 +38,17 @@ pub fn split(history: &History, restored: &Restored) -> (History, History) {
             },
         })
     });
-    let end = restored.objects.iter().map(|object| Final {
+    let backup_objects = restored.objects.iter().map(|object| Final {
         key: object.key.clone(),
         values: object.values.clone(),
     });
     let first = History {
         operations: before.into_iter().cloned().collect(),
-        end: end.collect(),
+        end: backup_objects.collect(),
         ..History::default()
     };
     let second = History {
-        operations: backup.chain(after.into_iter().cloned()).collect(),
+        operations: backup_writes.chain(after.into_iter().cloned()).collect(),
         end: history.end.clone(),
         ..History::default()
     };
@@ -58,7 +58,7 @@ pub fn split(history: &History, restored: &Restored) -> (History, History) {
 /// Checks that no restored object is newer than the backup, and that each still has its restored
 /// values at the end. Later writes may have appended more.
 pub fn check_objects_kept(end: &[Final], restored: &Restored, violations: &mut Vec<String>) {
-    let end: BTreeMap<&str, &[String]> = end
+    let final_values: BTreeMap<&str, &[String]> = end
         .iter()
         .map(|object| (object.key.as_str(), &object.values[..]))
         .collect();
@@ -69,7 +69,10 @@ pub fn check_objects_kept(end: &[Final], restored: &Restored, violations: &mut V
                 object.key, object.revision, restored.revision
             ));
         }
-        let now = end.get(object.key.as_str()).copied().unwrap_or_default();
+        let now = final_values
+            .get(object.key.as_str())
+            .copied()
+            .unwrap_or_default();
         if !now.starts_with(&object.values) {
             violations.push(format!(
                 "{} came back as {:?} and is {now:?} at the end",
