@@ -28,8 +28,8 @@ async fn main() -> Result<()> {
     let client = Client::try_default()
         .await
         .context("no cluster: is KUBECONFIG set?")?;
-    let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
-    tokio::time::timeout(STEP_TIMEOUT * 3, test_config_map_operations(&maps))
+    let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
+    tokio::time::timeout(STEP_TIMEOUT * 3, test_config_map_operations(&config_maps))
         .await
         .context("the ConfigMap operations took too long")??;
     println!("kube-rs lists, watches, patches, applies and deletes");
@@ -43,21 +43,21 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn test_config_map_operations(maps: &Api<ConfigMap>) -> Result<()> {
+async fn test_config_map_operations(config_maps: &Api<ConfigMap>) -> Result<()> {
     let labels = ListParams::default().labels("made-by=kube-rs");
     let mut events = watcher(
-        maps.clone(),
+        config_maps.clone(),
         watcher::Config::default().labels("made-by=kube-rs"),
     )
     .boxed();
-    wait(&mut events, |e| matches!(e, Event::InitDone))
+    wait_for_event(&mut events, |e| matches!(e, Event::InitDone))
         .await
         .context("the watcher's first list")?;
 
     let config_map: ConfigMap = serde_json::from_value(
         json!({"metadata": {"name": "k", "labels": {"made-by": "kube-rs"}}, "data": {"a": "1"}}),
     )?;
-    let created = maps
+    let created = config_maps
         .create(&PostParams::default(), &config_map)
         .await
         .context("create")?;
@@ -65,33 +65,35 @@ async fn test_config_map_operations(maps: &Api<ConfigMap>) -> Result<()> {
         created.metadata.uid.is_some() && created.metadata.resource_version.is_some(),
         "no uid or version: {created:?}"
     );
-    wait(
+    wait_for_event(
         &mut events,
         |e| matches!(e, Event::Apply(m) if m.data == config_map.data),
     )
     .await
     .context("wait for the watch event of the creation")?;
     ensure!(
-        maps.list(&labels).await?.items.len() == 1,
+        config_maps.list(&labels).await?.items.len() == 1,
         "expected only the new object in the list"
     );
 
-    maps.patch(
-        "k",
-        &PatchParams::default(),
-        &Patch::Merge(json!({"data": {"b": "2"}})),
-    )
-    .await
-    .context("merge patch")?;
-    maps.patch(
-        "k",
-        &PatchParams::default(),
-        &Patch::Strategic(json!({"metadata": {"annotations": {"n": "v"}}})),
-    )
-    .await
-    .context("strategic patch")?;
+    config_maps
+        .patch(
+            "k",
+            &PatchParams::default(),
+            &Patch::Merge(json!({"data": {"b": "2"}})),
+        )
+        .await
+        .context("merge patch")?;
+    config_maps
+        .patch(
+            "k",
+            &PatchParams::default(),
+            &Patch::Strategic(json!({"metadata": {"annotations": {"n": "v"}}})),
+        )
+        .await
+        .context("strategic patch")?;
     let applied = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "k"}, "data": {"c": "3"}});
-    let patched = maps
+    let patched = config_maps
         .patch("k", &PatchParams::apply("kube-rs"), &Patch::Apply(&applied))
         .await
         .context("server-side apply")?;
@@ -114,32 +116,35 @@ async fn test_config_map_operations(maps: &Api<ConfigMap>) -> Result<()> {
             .any(|f| f.manager.as_deref() == Some("kube-rs")),
         "no field is managed by kube-rs"
     );
-    wait(
+    wait_for_event(
         &mut events,
         |e| matches!(e, Event::Apply(m) if m.data.as_ref().is_some_and(|d| d.contains_key("c"))),
     )
     .await
     .context("wait for the watch event of the apply")?;
 
-    let stale = maps.replace("k", &PostParams::default(), &created).await;
+    let stale = config_maps
+        .replace("k", &PostParams::default(), &created)
+        .await;
     match stale {
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         other => bail!("a stale replace is not a conflict: {other:?}"),
     }
-    maps.delete("k", &DeleteParams::default())
+    config_maps
+        .delete("k", &DeleteParams::default())
         .await
         .context("delete")?;
-    wait(&mut events, |e| matches!(e, Event::Delete(_)))
+    wait_for_event(&mut events, |e| matches!(e, Event::Delete(_)))
         .await
         .context("wait for the watch event of the deletion")?;
     ensure!(
-        maps.list(&labels).await?.items.is_empty(),
+        config_maps.list(&labels).await?.items.is_empty(),
         "the list is not empty after the deletion"
     );
     Ok(())
 }
 
-async fn wait<S>(events: &mut S, wanted: impl Fn(&Event<ConfigMap>) -> bool) -> Result<()>
+async fn wait_for_event<S>(events: &mut S, wanted: impl Fn(&Event<ConfigMap>) -> bool) -> Result<()>
 where
     S: futures::Stream<Item = Result<Event<ConfigMap>, watcher::Error>> + Unpin,
 {
