@@ -22,8 +22,8 @@ const BASE_MEMORY_BYTES: usize = 16 << 20;
 /// quadratic copying.
 const TOTAL_TO_PEAK_RATIO: usize = 16;
 /// The limit on CPU time in an unoptimized build: a fixed part, and a part for each byte of input.
-const CPU_TIME_LIMIT: (Duration, Duration) =
-    (Duration::from_millis(500), Duration::from_micros(20));
+const BASE_CPU_TIME: Duration = Duration::from_millis(500);
+const CPU_TIME_PER_BYTE: Duration = Duration::from_micros(20);
 
 fn setting(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
@@ -34,13 +34,13 @@ fn setting(name: &str) -> Option<u64> {
     )
 }
 
-/// Calls `target` with mutations of the example inputs `seeds`. The target may use `factor` bytes
+/// Calls `target` with mutations of the example inputs `examples`. The target may use `factor` bytes
 /// of memory for each byte of input.
 ///
 /// # Panics
 /// On the first input that fails, which is saved to a file.
-pub fn fuzz(name: &str, factor: usize, seeds: &[impl AsRef<[u8]>], target: impl Fn(&[u8])) {
-    fuzz_with_budget(name, 1, factor, seeds, target);
+pub fn fuzz(name: &str, factor: usize, examples: &[impl AsRef<[u8]>], target: impl Fn(&[u8])) {
+    fuzz_with_budget(name, 1, factor, examples, target);
 }
 
 /// As [`fuzz`], but multiplies the fixed parts of the memory and time limits by `budget`. It is for
@@ -52,20 +52,20 @@ pub fn fuzz_with_budget(
     name: &str,
     budget: u32,
     factor: usize,
-    seeds: &[impl AsRef<[u8]>],
+    examples: &[impl AsRef<[u8]>],
     target: impl Fn(&[u8]),
 ) {
-    let seeds: Vec<&[u8]> = seeds.iter().map(AsRef::as_ref).collect();
+    let examples: Vec<&[u8]> = examples.iter().map(AsRef::as_ref).collect();
     // Warm up, so that the cost of lazily initialized tables is not charged to an input.
-    seeds.iter().for_each(|seed| target(seed));
+    examples.iter().for_each(|example| target(example));
     let seed = setting("FUZZ_SEED").unwrap_or(0);
     let end = setting("FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let longest = if end.is_some() { 512 << 10 } else { 32 << 10 };
     let mut random = StdRng::seed_from_u64(seed);
     let mut case = 0;
     while end.map_or(case < INPUTS_PER_TARGET, |end| Instant::now() < end) {
-        let start = seeds.choose(&mut random).expect("a target has seeds");
-        let input = mutate::mutated(start, &seeds, longest, &mut random);
+        let example = examples.choose(&mut random).expect("a target has seeds");
+        let input = mutate::mutated(example, &examples, longest, &mut random);
         let (result, cost) = cost::of(|| catch_unwind(AssertUnwindSafe(|| target(&input))));
         let memory = BASE_MEMORY_BYTES * budget as usize + factor * input.len();
         let failure = if result.is_err() {
@@ -73,7 +73,7 @@ pub fn fuzz_with_budget(
         } else if cost.peak > memory || cost.total > TOTAL_TO_PEAK_RATIO * memory {
             "allocated too much"
         } else if end.is_some()
-            && cost.time > CPU_TIME_LIMIT.0 * budget + CPU_TIME_LIMIT.1 * input.len() as u32
+            && cost.time > BASE_CPU_TIME * budget + CPU_TIME_PER_BYTE * input.len() as u32
         {
             "took too long"
         } else {

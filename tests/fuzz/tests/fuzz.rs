@@ -13,28 +13,42 @@ use serde_json::{Value, json};
 /// The memory factor for targets that build and copy JSON values. The smallest JSON object takes
 /// about 600 bytes of memory.
 const JSON_FACTOR: usize = 400;
+/// For the metrics parser: the page has arrived in full, and may have this many series.
+const IS_COMPLETE: bool = true;
+const MAX_SERIES: usize = 10_000;
 const OBJECTS: &str = include_str!("objects.yaml");
 
+/// Adapts a target that takes text to the bytes that the fuzzer passes.
 fn text(target: impl Fn(&str)) -> impl Fn(&[u8]) {
     move |bytes| target(&String::from_utf8_lossy(bytes))
 }
 
+/// Tells the YAML converter that no schema requires a string at any path.
+fn no_schema(_: &[caravel_yaml::Step<'_>]) -> bool {
+    false
+}
+
 fn objects() -> Vec<Vec<u8>> {
-    caravel_yaml::documents_to_json(OBJECTS.as_bytes(), &|_| false).unwrap()
+    caravel_yaml::documents_to_json(OBJECTS.as_bytes(), &no_schema).unwrap()
 }
 
 fn pod() -> Value {
     serde_json::from_slice(&objects()[0]).unwrap()
 }
 
-/// A length-delimited protobuf field.
+/// Encodes the length-delimited protobuf field `number`, whose content is the concatenated `parts`.
 fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
+    const LENGTH_DELIMITED: u8 = 2;
+    let tag = (number << 3) | LENGTH_DELIMITED;
     let body = parts.concat();
-    [
-        &[number << 3 | 2, u8::try_from(body.len()).unwrap()][..],
-        &body,
-    ]
-    .concat()
+    [&[tag, u8::try_from(body.len()).unwrap()][..], &body].concat()
+}
+
+/// Encodes a protobuf varint in four bytes of 7 bits each. `MORE` marks all bytes but the last.
+fn varint(value: usize) -> [u8; 4] {
+    const MORE: u8 = 0x80;
+    let [a, b, c, d] = [0, 7, 14, 21].map(|shift| ((value >> shift) & 0x7f) as u8);
+    [a | MORE, b | MORE, c | MORE, d]
 }
 
 #[test]
@@ -44,13 +58,11 @@ fn yaml() {
         "%YAML 1.1\n---\n- |+\n  text\n- >-\n  folded # not a comment\n- - 'it''s' # a comment\n...\n---\n{\"a\": [{}]}\n",
     ];
     fuzz("yaml", JSON_FACTOR, &seeds, |bytes| {
-        let json = caravel_yaml::to_json(bytes, &|_| false);
-        if let Some(value) = json
-            .ok()
-            .and_then(|json| serde_json::from_slice::<Value>(&json).ok())
+        if let Ok(json) = caravel_yaml::to_json(bytes, &no_schema)
+            && let Ok(value) = serde_json::from_slice::<Value>(&json)
         {
             let written = caravel_yaml::to_string(&value);
-            caravel_yaml::to_json(written.as_bytes(), &|_| false).unwrap();
+            caravel_yaml::to_json(written.as_bytes(), &no_schema).unwrap();
         }
         _ = caravel_yaml::from_str::<Value>(&String::from_utf8_lossy(bytes));
     });
@@ -81,11 +93,9 @@ fn ingress_annotations() {
             json!({"metadata": {"namespace": "n", "annotations": annotations}, "spec": spec});
         let table = Table::build(&[serde_json::from_value(ingress).unwrap()]);
         for rules in table.ingresses() {
-            _ = (
-                table.problems(&rules.name),
-                table.find("h", path),
-                table.find("h", "/a/%62"),
-            );
+            _ = table.problems(&rules.name);
+            _ = table.find("h", path);
+            _ = table.find("h", "/a/%62");
         }
     });
     fuzz("ingress-annotations", JSON_FACTOR, &seeds, target);
@@ -101,22 +111,16 @@ fn ingress_snippets() {
     ];
     let target = text(|input| {
         let (uri, snippet) = input.split_once('\n').unwrap_or(("/", input));
-        let names = ["server", "configuration"];
-        let annotations = Value::from_iter(names.map(|name| {
-            (
-                format!("nginx.ingress.kubernetes.io/{name}-snippet"),
-                snippet,
-            )
-        }));
+        let annotations = json!({
+            "nginx.ingress.kubernetes.io/server-snippet": snippet,
+            "nginx.ingress.kubernetes.io/configuration-snippet": snippet,
+        });
         let backend = json!({"service": {"name": "s", "port": {"number": 80}}});
         let spec = json!({"ingressClassName": "caravel", "defaultBackend": backend});
         let ingress = json!({"metadata": {"annotations": annotations}, "spec": spec});
         let table = Table::build(&[serde_json::from_value(ingress).unwrap()]);
-        let head = http::Request::get(uri)
-            .body(())
-            .unwrap_or_default()
-            .into_parts()
-            .0;
+        let http_request = http::Request::get(uri).body(()).unwrap_or_default();
+        let (head, ()) = http_request.into_parts();
         let request = Variables {
             head: &head,
             host: "h",
@@ -128,10 +132,8 @@ fn ingress_snippets() {
         _ = (route.answer(&request), route.rewrite(&request));
         let mut headers = http::HeaderMap::new();
         headers.insert("set-cookie", "a=b; Path=/".parse().unwrap());
-        route
-            .edits(&request)
-            .unwrap_or_default()
-            .response(http::StatusCode::OK, &mut headers);
+        let edits = route.edits(&request).unwrap_or_default();
+        edits.response(http::StatusCode::OK, &mut headers);
     });
     fuzz("ingress-snippets", JSON_FACTOR, &seeds, target);
 }
@@ -144,20 +146,17 @@ fn request_paths() {
             let form = normal(&path);
             assert_eq!(normal(&form), form);
             assert_eq!(prefix_len(&path, &form), path.len());
-            // These are the other ways in which a backend might interpret the path.
+            // A backend may take or skip each of four decoding steps, which gives 15 other paths.
             assert!(other_readings(&form).len() < 16);
         }
     });
-    fuzz(
-        "request-paths",
-        200,
-        &["a/./%2e%2E//é", "a;b%2Fc\\d/%"],
-        target,
-    );
+    let seeds = ["a/./%2e%2E//é", "a;b%2Fc\\d/%"];
+    fuzz("request-paths", 200, &seeds, target);
 }
 
 #[test]
 fn client_hellos() {
+    // The seed is a TLS ClientHello for the server name `a`. The 32 zeros are its random value.
     let start = b"\x16\x03\x01\0\x39\x01\0\0\x35\x03\x01";
     let end = b"\0\0\x02\0\x2f\x01\0\0\x0a\0\0\0\x06\0\x04\0\0\x01a";
     let seed = [&start[..], &[0; 32], end].concat();
@@ -174,6 +173,8 @@ fn dns_queries() {
     let services = [serde_json::from_value(service).unwrap()];
     let mut view = View::new("c");
     view.zone = Some(Zone::build("c", &services, []).into());
+    // The seeds are an SRV query for `s.n.svc.c` with an EDNS cookie, and a PTR query for
+    // 10.43.0.5.
     let seeds: [&[u8]; 2] = [
         b"ab\x01\0\0\x01\0\0\0\0\0\x01\x01s\x01n\x03svc\x01c\0\0\x21\0\x01\0\0\x29\x10\0\0\0\x80\0\0\x0c\0\x0a\0\x08cookie!!",
         b"ab\x01\0\0\x01\0\0\0\0\0\0\x015\x010\x0243\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01",
@@ -221,14 +222,11 @@ fn certificate_requests() {
     use caravel_registry::certificates::x509::{Request, certificates};
     let ca = caravel_auth::Authority::create("issuer").unwrap();
     let (_, request) = caravel_auth::certificate::signing_request("a").unwrap();
-    fuzz(
-        "certificates",
-        JSON_FACTOR,
-        &[request.as_str(), &ca.ca_pem()],
-        |bytes| {
-            _ = (Request::from_pem(bytes), certificates(bytes));
-        },
-    );
+    let ca_pem = ca.ca_pem();
+    let seeds = [request.as_str(), &ca_pem];
+    fuzz("certificates", JSON_FACTOR, &seeds, |bytes| {
+        _ = (Request::from_pem(bytes), certificates(bytes));
+    });
 }
 
 #[test]
@@ -242,12 +240,8 @@ fn json_patch() {
     ]);
     let pod = pod();
     // `copy` operations may add up to 16 times the input's size, so the factor is larger.
-    fuzz(
-        "json-patch",
-        4 * JSON_FACTOR,
-        &[seed.to_string()],
-        |bytes| _ = patch::json::apply(&pod, bytes),
-    );
+    let target = |bytes: &[u8]| _ = patch::json::apply(&pod, bytes);
+    fuzz("json-patch", 4 * JSON_FACTOR, &[seed.to_string()], target);
 }
 
 /// Each patch is applied twice, so that it also merges into the lists that it has made long.
@@ -262,16 +256,13 @@ fn strategic_merge_patch() {
         },
     });
     let (pod, ty) = (pod(), Schema::get().of("io.k8s.api.core.v1.Pod"));
-    fuzz(
-        "strategic",
-        JSON_FACTOR,
-        &[directives.to_string(), pod.to_string()],
-        |bytes| {
-            let patch = serde_json::from_slice(bytes).unwrap_or_default();
-            _ = patch::strategic::apply(&pod, &patch, ty)
-                .and_then(|once| patch::strategic::apply(&once, &patch, ty));
-        },
-    );
+    let seeds = [directives.to_string(), pod.to_string()];
+    fuzz("strategic", JSON_FACTOR, &seeds, |bytes| {
+        let input = serde_json::from_slice(bytes).unwrap_or_default();
+        if let Ok(patched_once) = patch::strategic::apply(&pod, &input, ty) {
+            _ = patch::strategic::apply(&patched_once, &input, ty);
+        }
+    });
 }
 
 #[test]
@@ -284,44 +275,41 @@ fn managed_fields() {
         scope: managed::Scope::Except(&["status"]),
         now: Default::default(),
     };
+    // `owned` is the pod with `managedFields` that name the manager `first`.
     let mut owned = pod.clone();
     managed::track_values(None, &mut owned, ty, &writer("first"));
-    fuzz(
-        "managed",
-        2 * JSON_FACTOR,
-        &[pod.to_string(), owned.to_string()],
-        |bytes| {
-            let Ok(sent @ Value::Object(_)) = serde_json::from_slice(bytes) else {
-                return;
-            };
-            let mut live = sent.clone();
-            managed::track_values(Some(&owned), &mut live, ty, &writer("second"));
-            _ = managed::apply(Some(&live), &pod, ty, &writer("third"), false);
-            _ = managed::apply(Some(&live), &sent, ty, &writer("third"), true);
-        },
-    );
+    let seeds = [pod.to_string(), owned.to_string()];
+    fuzz("managed", 2 * JSON_FACTOR, &seeds, |bytes| {
+        let Ok(sent @ Value::Object(_)) = serde_json::from_slice(bytes) else {
+            return;
+        };
+        // The input is used as an update of `owned`. Two server-side applies follow.
+        let mut live = sent.clone();
+        managed::track_values(Some(&owned), &mut live, ty, &writer("second"));
+        for (applied, force) in [(&pod, false), (&sent, true)] {
+            _ = managed::apply(Some(&live), applied, ty, &writer("third"), force);
+        }
+    });
 }
 
 #[test]
 fn protobuf_bodies() {
-    let container = field(2, &[&field(1, &[b"c"]), &field(7, &[&field(1, &[b"A"])])]);
-    let meta = field(
-        1,
-        &[
-            &field(1, &[b"p"]),
-            &field(8, &[b"\x08\x01"]),
-            &field(11, &[&field(1, &[b"k"])]),
-        ],
-    );
+    // The seed is a Pod with some metadata, and one container with an environment variable.
+    let name = field(1, &[b"p"]);
+    let creation_time = field(8, &[b"\x08\x01"]);
+    let label = field(11, &[&field(1, &[b"k"])]);
+    let metadata = field(1, &[&name, &creation_time, &label]);
+    let variable = field(7, &[&field(1, &[b"A"])]);
+    let container = field(2, &[&field(1, &[b"c"]), &variable]);
+    let spec = field(2, &[&container]);
+    let seed = [metadata, spec].concat();
+    // Kubernetes' envelope is added after the mutation, so that its length is always correct. It
+    // has the kind in field 1, and the object in field 2, whose tag is 0x12.
     let kind = field(1, &[&field(1, &[b"v1"]), &field(2, &[b"Pod"])]);
-    let seed = [meta, field(2, &[&container])].concat();
-    // The envelope is added after the mutation, so that its length (a varint) is always correct.
     let decode = |object: &[u8]| {
-        let length = [0, 7, 14, 21]
-            .map(|shift| (object.len() >> shift) as u8 & 0x7f | u8::from(shift < 21) << 7);
-        caravel_apiserver::protobuf_to_json(
-            &[b"k8s\0", &kind[..], b"\x12", &length, object].concat(),
-        )
+        let length = varint(object.len());
+        let body = [b"k8s\0", &kind[..], b"\x12", &length, object].concat();
+        caravel_apiserver::protobuf_to_json(&body)
     };
     assert!(decode(&seed).is_ok());
     fuzz("protobuf", JSON_FACTOR, &[seed], |bytes| _ = decode(bytes));
@@ -333,17 +321,13 @@ fn selectors() {
         "a=b,c!=d,!e,f in (g, h),i notin (j),k>1",
         "metadata.name=a\\,b,spec.nodeName!=c",
     ];
-    fuzz(
-        "selectors",
-        JSON_FACTOR,
-        &seeds,
-        text(|text| {
-            if let Ok(selector) = Selector::parse(text) {
-                assert_eq!(Selector::parse(&selector.to_string()), Ok(selector));
-            }
-            _ = caravel_api::selector::parse_fields(text);
-        }),
-    );
+    let target = text(|input| {
+        if let Ok(selector) = Selector::parse(input) {
+            assert_eq!(Selector::parse(&selector.to_string()), Ok(selector));
+        }
+        _ = caravel_api::selector::parse_fields(input);
+    });
+    fuzz("selectors", JSON_FACTOR, &seeds, target);
 }
 
 #[test]
@@ -354,29 +338,22 @@ fn json_paths() {
         ".spec.*[*]..[?(@.a[-1]>=1)]",
     ];
     let pod = pod();
-    fuzz(
-        "jsonpath",
-        200,
-        &seeds,
-        text(|text| {
-            _ = caravel_api::jsonpath::JsonPath::parse(text).map(|path| path.find(&pod));
-        }),
-    );
+    let target = text(|input| {
+        _ = caravel_api::jsonpath::JsonPath::parse(input).map(|path| path.find(&pod));
+    });
+    fuzz("jsonpath", 200, &seeds, target);
 }
 
 #[test]
 fn quantities() {
-    fuzz(
-        "quantity",
-        8,
-        &["100m", "-1.5Gi", "12e-3", "+.5E", "8Ei"],
-        text(|text| {
-            if let Ok(quantity) = Quantity::parse(text) {
-                assert_eq!(Quantity::parse(&quantity.canonical()), Ok(quantity));
-                quantity.add(&quantity).milli();
-            }
-        }),
-    );
+    let seeds = ["100m", "-1.5Gi", "12e-3", "+.5E", "8Ei"];
+    let target = text(|input| {
+        if let Ok(quantity) = Quantity::parse(input) {
+            assert_eq!(Quantity::parse(&quantity.canonical()), Ok(quantity));
+            _ = quantity.add(&quantity).milli();
+        }
+    });
+    fuzz("quantity", 8, &seeds, target);
 }
 
 #[test]
@@ -389,15 +366,12 @@ fn cron_schedules() {
     ];
     let [now, later] =
         ["2026-03-29T00:00:00Z", "2036-01-01T00:00:00Z"].map(|time| time.parse().unwrap());
-    fuzz(
-        "cron",
-        64,
-        &seeds,
-        text(|text| {
-            _ = caravel_api::cron::Schedule::parse(text)
-                .map(|it| (it.next(now), it.latest(now, later)));
-        }),
-    );
+    let target = text(|input| {
+        if let Ok(schedule) = caravel_api::cron::Schedule::parse(input) {
+            _ = (schedule.next(now), schedule.latest(now, later));
+        }
+    });
+    fuzz("cron", 64, &seeds, target);
 }
 
 /// Each line of the input is a query parameter.
@@ -427,22 +401,18 @@ fn cel_rules() {
         "quantity('1Gi').add(1).isInteger() || url('https://a/b?c').getHost() == cidr('10.0.0.0/8').ip().family()",
         "timestamp('2026-01-01T00:00:00Z') + duration('1h') > timestamp(1) && !(optional.of(1.5).hasValue())",
     ];
+    let target = text(|input| {
+        caravel_cel::with_stack(|| {
+            if let Ok(program) = caravel_cel::Program::parse(input) {
+                _ = program.check(&[], &mut Default::default());
+                _ = program.evaluate(&[], &mut Default::default());
+            }
+        });
+    });
     // Even a short regular expression may compile to 16 MiB, and needs twice that while it is
-    // built. So this target gets 4 times the usual fixed allowance.
-    fuzz_with_budget(
-        "cel",
-        4,
-        4 * JSON_FACTOR,
-        &seeds,
-        text(|text| {
-            caravel_cel::with_stack(|| {
-                if let Ok(program) = caravel_cel::Program::parse(text) {
-                    _ = program.check(&[], &mut Default::default());
-                    _ = program.evaluate(&[], &mut Default::default());
-                }
-            });
-        }),
-    );
+    // built. So this target gets a multiple of the usual fixed allowance.
+    let allowances = 4;
+    fuzz_with_budget("cel", allowances, 4 * JSON_FACTOR, &seeds, target);
 }
 
 #[test]
@@ -453,34 +423,28 @@ fn metrics_as_text() {
     ];
     fuzz("metrics-text", 64, &seeds, |bytes| {
         for format in [Format::Text, Format::OpenMetrics] {
-            _ = exposition::parse(format, bytes, true, 10_000);
+            _ = exposition::parse(format, bytes, IS_COMPLETE, MAX_SERIES);
         }
     });
 }
 
 #[test]
 fn metrics_as_protobuf() {
-    let label = field(1, &[&field(1, &[b"a"]), &field(2, &[b"b"])]);
+    // The seeds are two Prometheus MetricFamily messages, each with a name, a type and one sample.
+    let family = |name: &[u8], metric_type: u8, value: &[u8]| {
+        let label = field(1, &[&field(1, &[b"a"]), &field(2, &[b"b"])]);
+        let sample = field(4, &[&label, value]);
+        [field(1, &[name]), vec![0x18, metric_type], sample].concat()
+    };
+    let (gauge_type, histogram_type) = (1, 4);
     let one = 1f64.to_le_bytes();
-    let histogram = field(7, &[b"\x08\x02", &field(3, &[b"\x08\x01\x11", &one])]);
-    let seeds = [
-        [
-            field(1, &[b"h"]),
-            b"\x18\x04".to_vec(),
-            field(4, &[&label, &histogram]),
-        ]
-        .concat(),
-        [
-            field(1, &[b"g"]),
-            b"\x18\x01".to_vec(),
-            field(4, &[&label, &field(2, &[b"\x09", &one])]),
-        ]
-        .concat(),
-    ];
-    let parse = |family: &[u8]| {
-        let length = [0, 7, 14, 21]
-            .map(|shift| (family.len() >> shift) as u8 & 0x7f | u8::from(shift < 21) << 7);
-        exposition::parse(Format::Protobuf, &[&length, family].concat(), true, 10_000)
+    let bucket = field(3, &[b"\x08\x01\x11", &one]);
+    let histogram = family(b"h", histogram_type, &field(7, &[b"\x08\x02", &bucket]));
+    let gauge = family(b"g", gauge_type, &field(2, &[b"\x09", &one]));
+    let seeds = [histogram, gauge];
+    let parse = |message: &[u8]| {
+        let page = [&varint(message.len())[..], message].concat();
+        exposition::parse(Format::Protobuf, &page, IS_COMPLETE, MAX_SERIES)
     };
     assert!(seeds.iter().all(|seed| parse(seed).is_ok()));
     fuzz("metrics-protobuf", 64, &seeds, |bytes| _ = parse(bytes));
@@ -490,12 +454,8 @@ fn metrics_as_protobuf() {
 fn promql() {
     let seeds =
         ["sum by (pod) (rate(a_total{b=\"c\",d=~\"e|f\"}[2m])) * (1 + -2e3) / max(g) without (h)"];
-    fuzz(
-        "promql",
-        4 * JSON_FACTOR,
-        &seeds,
-        text(|text| _ = caravel_adapter::promql::Query::parse(text)),
-    );
+    let target = text(|input| _ = caravel_adapter::promql::Query::parse(input));
+    fuzz("promql", 4 * JSON_FACTOR, &seeds, target);
 }
 
 #[test]
@@ -536,23 +496,20 @@ fn id_tokens() {
         {"kty": "RSA", "use": "sig", "n": "AQAB", "e": "AQAB"},
     ]});
     let seed = format!("{token} {keys}");
-    fuzz(
-        "id-tokens",
-        JSON_FACTOR,
-        &[seed],
-        text(|text| {
-            let (token, keys) = text.split_once(' ').unwrap_or((text, ""));
-            let keys = KeySet::parse(keys.as_bytes());
-            if let Some(token) = IdToken::parse(token) {
-                _ = token.check(&["ES256"], &["a".to_owned()], 1000);
-                assert!(!keys.is_ok_and(|keys| keys.verifies(&token)));
-            }
-        }),
-    );
+    let target = text(|input| {
+        let (token, keys) = input.split_once(' ').unwrap_or((input, ""));
+        let keys = KeySet::parse(keys.as_bytes());
+        if let Some(token) = IdToken::parse(token) {
+            _ = token.check(&["ES256"], &["a".to_owned()], 1000);
+            // The signature is made up, so no mutation may produce a token that verifies.
+            assert!(!keys.is_ok_and(|keys| keys.verifies(&token)));
+        }
+    });
+    fuzz("id-tokens", JSON_FACTOR, &[seed], target);
 }
 
 /// Covers the tar headers of an image layer. The input is the content of a pax header, a `|`, and
-/// the content of the file that follows. The test wraps both in tar headers (types `x` and `0`).
+/// the content of the file that follows. The test makes a tar entry of each.
 #[test]
 fn image_layers() {
     let seeds = [
@@ -562,26 +519,36 @@ fn image_layers() {
     ];
     fuzz("image-layers", 64, &seeds, |bytes| {
         let mut archive = Vec::new();
-        for (flag, content) in (*b"x0")
-            .into_iter()
-            .zip(bytes.splitn(2, |byte| *byte == b'|'))
-        {
-            let size = if content.contains(&b'\n') && flag == b'0' {
-                content.len().next_multiple_of(512)
+        let mut parts = bytes.splitn(2, |byte| *byte == b'|');
+        let pax = parts.next().unwrap_or_default();
+        append_tar_entry(&mut archive, TAR_PAX_HEADER, pax.len(), pax);
+        if let Some(file) = parts.next() {
+            // A file with a newline is taken to be a sparse map, which fills whole 512-byte blocks.
+            let size = if file.contains(&b'\n') {
+                file.len().next_multiple_of(512)
             } else {
-                content.len()
+                file.len()
             };
-            let mut header = [0; 512];
-            header[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
-            header[148..156].fill(b' ');
-            header[156] = flag;
-            let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-            header[148..154].copy_from_slice(format!("{sum:06o}").as_bytes());
-            archive.extend(header.iter().chain(content));
-            archive.resize(archive.len().next_multiple_of(512), 0);
+            append_tar_entry(&mut archive, TAR_REGULAR_FILE, size, file);
         }
         _ = caravel_images::count_entries(&archive);
     });
+}
+
+const TAR_PAX_HEADER: u8 = b'x';
+const TAR_REGULAR_FILE: u8 = b'0';
+
+fn append_tar_entry(archive: &mut Vec<u8>, entry_type: u8, size: usize, content: &[u8]) {
+    // A tar header has the size at offset 124, the checksum at 148 and the type at 156. The
+    // checksum is computed while its own field holds spaces.
+    let mut header = [0_u8; 512];
+    header[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
+    header[148..156].fill(b' ');
+    header[156] = entry_type;
+    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+    header[148..154].copy_from_slice(format!("{sum:06o}").as_bytes());
+    archive.extend(header.iter().chain(content));
+    archive.resize(archive.len().next_multiple_of(512), 0);
 }
 
 #[test]
