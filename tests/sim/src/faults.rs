@@ -74,20 +74,72 @@ impl fmt::Display for Fault {
     }
 }
 
+/// A fault whose parameters are not chosen yet.
+#[derive(Clone, Copy)]
+enum Kind {
+    CrashLeader,
+    CrashDuringWrites,
+    CrashAll,
+    CrashVoter,
+    CrashFollower,
+    Isolate,
+    OneWay,
+    Split,
+    Lag,
+    Replace,
+    Transfer,
+    Resize,
+    Stall,
+    SlowDiskOrWeather,
+    Distance,
+    HungDisk,
+    SlowLink,
+}
+
+const ALL_KINDS: [Kind; 17] = [
+    Kind::CrashLeader,
+    Kind::CrashDuringWrites,
+    Kind::CrashAll,
+    Kind::CrashVoter,
+    Kind::CrashFollower,
+    Kind::Isolate,
+    Kind::OneWay,
+    Kind::Split,
+    Kind::Lag,
+    Kind::Replace,
+    Kind::Transfer,
+    Kind::Resize,
+    Kind::Stall,
+    Kind::SlowDiskOrWeather,
+    Kind::Distance,
+    Kind::HungDisk,
+    Kind::SlowLink,
+];
+
+/// Every run has these faults, in a random order.
+const REQUIRED_KINDS: [Kind; 8] = [
+    Kind::Lag,
+    Kind::Replace,
+    Kind::Transfer,
+    Kind::Resize,
+    Kind::CrashAll,
+    Kind::CrashVoter,
+    Kind::CrashFollower,
+    Kind::Stall,
+];
+
 /// Returns the faults of a run, each with its start time relative to the start of the load.
 pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
     let mut plan = Vec::new();
     let mut at = Duration::from_millis(1_500);
-    // Every run has these faults, in a random order: Lag, Replace, Transfer, Resize, CrashAll,
-    // CrashVoter, CrashFollower and Stall. The numbers are the kinds that `fault` matches on.
-    let mut required = vec![8, 9, 10, 11, 2, 3, 4, 12];
+    let mut required = REQUIRED_KINDS.to_vec();
     while at < Duration::from_secs(seconds) {
         // Whether the remaining time is only just enough for the required faults.
         let is_last_chance = at + MAX_GAP * required.len() as u32 >= Duration::from_secs(seconds);
         let kind = if !required.is_empty() && (random.random_bool(0.4) || is_last_chance) {
             required.remove(random.random_range(0..required.len()))
         } else {
-            random.random_range(0..17)
+            ALL_KINDS[random.random_range(0..ALL_KINDS.len() as u32) as usize]
         };
         plan.push((at, fault(random, kind)));
         at += Duration::from_millis(random.random_range(600..MAX_GAP.as_millis() as u64));
@@ -96,61 +148,61 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
 }
 
 /// Generates a fault of the given kind, with random parameters.
-fn fault(random: &mut StdRng, kind: u32) -> Fault {
+fn fault(random: &mut StdRng, kind: Kind) -> Fault {
     let mut time = |from: u64, to: u64| Duration::from_millis(random.random_range(from..to));
     let (down, lasts) = (time(50, 4_000), time(300, 6_000));
     match kind {
-        0 => Fault::Crash {
+        Kind::CrashLeader => Fault::Crash {
             leader: true,
             writes: None,
             down,
         },
-        1 => Fault::Crash {
+        Kind::CrashDuringWrites => Fault::Crash {
             leader: random.random_bool(0.5),
             writes: Some(random.random_range(0..12)),
             down,
         },
-        2 => Fault::CrashAll { down },
-        3 => Fault::CrashVoter {
+        Kind::CrashAll => Fault::CrashAll { down },
+        Kind::CrashVoter => Fault::CrashVoter {
             down: time(20, 400),
         },
-        4 => Fault::CrashFollower {
+        Kind::CrashFollower => Fault::CrashFollower {
             down: time(20, 400),
         },
-        5 => Fault::Isolate {
+        Kind::Isolate => Fault::Isolate {
             leader: random.random_bool(0.6),
             lasts,
         },
-        6 => Fault::OneWay {
+        Kind::OneWay => Fault::OneWay {
             from_leader: random.random_bool(0.5),
             lasts,
         },
-        7 => Fault::Split { lasts },
-        8 => Fault::Lag {
+        Kind::Split => Fault::Split { lasts },
+        Kind::Lag => Fault::Lag {
             lasts: time(5_000, 9_000),
         },
-        9 => Fault::Replace,
-        10 => Fault::Transfer,
-        11 => Fault::Resize,
-        12 => Fault::Stall {
+        Kind::Replace => Fault::Replace,
+        Kind::Transfer => Fault::Transfer,
+        Kind::Resize => Fault::Resize,
+        Kind::Stall => Fault::Stall {
             lasts: time(1_500, 3_000),
         },
-        14 => Fault::Distance {
+        Kind::Distance => Fault::Distance {
             round_trip: time(20, 600),
             lasts,
         },
-        15 => Fault::HungDisk {
+        Kind::HungDisk => Fault::HungDisk {
             lasts: time(1_000, 12_000),
         },
-        16 => Fault::SlowLink {
+        Kind::SlowLink => Fault::SlowLink {
             lasts: time(3_000, 15_000),
             rate: random.random_range(1_000..30_000),
         },
-        13 if random.random_bool(0.5) => Fault::SlowDisk {
+        Kind::SlowDiskOrWeather if random.random_bool(0.5) => Fault::SlowDisk {
             times: random.random_range(10..100),
             lasts,
         },
-        _ => Fault::Weather {
+        Kind::SlowDiskOrWeather => Fault::Weather {
             lost: random.random_range(0..200),
             doubled: random.random_range(0..200),
             delayed: random.random_range(0..500),

@@ -13,7 +13,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use caravel_api::{Encoded, Key, Revision};
-use caravel_store::{Change, CommitError, Committed, Expect, Store, Txn};
+use caravel_store::{Change, CommitError, Committed, Expect, Snapshot, Store, Txn};
 use caravel_support::history::{Action, Operation, Outcome};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -28,6 +28,33 @@ pub const CLIENTS: u64 = 4;
 const SHARED_KEYS: u32 = 5;
 /// The number of keys that each client has to itself.
 const OWN_KEYS: u32 = 8;
+/// The padding of a shared object. It is the same in every version, so that the store can log an
+/// update as a delta.
+const SHARED_PADDING: usize = 200;
+
+/// The state of a key as a client has read it.
+struct Observed {
+    /// `None` if the key does not exist.
+    value: Option<String>,
+    /// The revision of the key's last write, or 0 if the key does not exist.
+    revision: Revision,
+}
+
+impl Observed {
+    fn of(snapshot: &Snapshot, key: &Key) -> Self {
+        let Some(entry) = snapshot.entry(key) else {
+            return Self {
+                value: None,
+                revision: Revision(0),
+            };
+        };
+        let (value, _epoch) = value_and_epoch(&entry.json);
+        Self {
+            value: Some(value),
+            revision: entry.revision,
+        }
+    }
+}
 
 pub fn key(kind: &str, name: &str) -> Key {
     Key::from(format!("/registry/core/{kind}/sim/{name}"))
@@ -71,8 +98,7 @@ pub struct Client {
     world: World,
     number: u64,
     random: StdRng,
-    /// The number of values that this client has generated.
-    written: u64,
+    values_generated: u64,
     history: Vec<Operation>,
 }
 
@@ -83,7 +109,7 @@ impl Client {
             number,
             // The argument only selects a random stream that nothing else uses.
             random: world.random(100 + number),
-            written: 0,
+            values_generated: 0,
             history: Vec::new(),
         }
     }
@@ -133,9 +159,14 @@ impl Client {
         format!("shared-{}", self.random.random_range(0..SHARED_KEYS))
     }
 
+    fn own_name(&mut self) -> String {
+        let index = self.random.random_range(0..OWN_KEYS);
+        format!("own-{}-{index}", self.number)
+    }
+
     fn next_value(&mut self) -> String {
-        self.written += 1;
-        format!("c{}-{}", self.number, self.written)
+        self.values_generated += 1;
+        format!("c{}-{}", self.number, self.values_generated)
     }
 
     fn add_to_history(
@@ -157,15 +188,14 @@ impl Client {
         });
     }
 
-    /// Reads the shared key `name` consistently. Returns its value and revision, or `None` if the
-    /// read fails.
+    /// Reads the shared key `name` consistently. Returns `None` if the read fails.
     async fn read(
         &mut self,
         store: &Store,
         node: u64,
         boot_id: u64,
         name: &str,
-    ) -> Option<(Option<String>, Revision)> {
+    ) -> Option<Observed> {
         let world = self.world.clone();
         // The read must be at least as new as every revision that a client has already seen.
         let (invoked, min_revision) = (world.now(), world.model().newest_reported);
@@ -176,51 +206,46 @@ impl Client {
         };
         world.check_replicas();
         let key = key("configmaps", name);
-        let found = snapshot.entry(&key);
-        let value = found.as_ref().map(|entry| value_and_epoch(&entry.json).0);
-        let revision = snapshot.revision().0;
+        let observed = Observed::of(&snapshot, &key);
+        let value = &observed.value;
+        let store_revision = snapshot.revision().0;
         world.trace(format_args!(
-            "c{} reads {name} on {node}: {value:?} at {revision}",
+            "c{} reads {name} on {node}: {value:?} at {store_revision}",
             self.number
         ));
         let verdict =
             world
                 .model()
-                .check_read(node, min_revision, revision, &key, value.as_deref());
+                .check_read(node, min_revision, store_revision, &key, value.as_deref());
         world.require(verdict);
         world.count(|totals| totals.consistent_reads += 1);
-        let outcome = match &value {
+        let outcome = match value {
             Some(value) => Outcome::Done {
                 value: value.clone(),
-                revision: found.as_ref().map_or(0, |entry| entry.revision.0),
+                revision: observed.revision.0,
             },
             None => Outcome::Absent,
         };
         self.add_to_history(node, name, Action::Read, invoked, outcome);
-        Some((value, found.map_or(Revision(0), |entry| entry.revision)))
+        Some(observed)
     }
 
     /// Reads a shared key, and writes it on the condition that it has not changed since.
     async fn compare_and_swap(&mut self, store: &Store, node: u64, boot_id: u64) {
         let name = self.shared_name();
+        let key = key("configmaps", &name);
         // Half of the reads use the replica's local state, which may be stale.
-        let read = if self.random.random_bool(0.5) {
+        let observed = if self.random.random_bool(0.5) {
             self.read(store, node, boot_id, &name).await
         } else {
-            let found = store.snapshot().entry(&key("configmaps", &name));
-            Some((
-                found.as_ref().map(|entry| value_and_epoch(&entry.json).0),
-                found.map_or(Revision(0), |entry| entry.revision),
-            ))
+            Some(Observed::of(&store.snapshot(), &key))
         };
-        let Some((expected, revision)) = read else {
+        let Some(observed) = observed else {
             return;
         };
         let value = self.next_value();
-        // The padding is the same in every version, so that the store can log an update as a delta.
-        let object = object(&name, &value, None, 200);
-        let key = key("configmaps", &name);
-        let (txn, action) = match expected {
+        let object = object(&name, &value, None, SHARED_PADDING);
+        let (txn, action) = match observed.value {
             None => (
                 Txn::create(key.clone(), object),
                 Action::Create {
@@ -228,7 +253,7 @@ impl Client {
                 },
             ),
             Some(expected) => (
-                Txn::update(key.clone(), revision, object),
+                Txn::update(key.clone(), observed.revision, object),
                 Action::Update {
                     expected,
                     value: value.clone(),
@@ -237,7 +262,7 @@ impl Client {
         };
         let invoked = self.world.now();
         let committed = unless_crashed(&self.world, node, boot_id, store.commit(txn)).await;
-        let outcome = self.record_write(node, &key, &value, committed);
+        let outcome = record_write(&self.world, node, &key, &value, committed);
         self.add_to_history(node, &name, action, invoked, outcome);
     }
 
@@ -251,11 +276,7 @@ impl Client {
         let mut txn = Txn::new();
         let mut written = Vec::new();
         for _ in 0..self.random.random_range(1..4) {
-            let name = format!(
-                "own-{}-{}",
-                self.number,
-                self.random.random_range(0..OWN_KEYS)
-            );
+            let name = self.own_name();
             let key = key(kind, &name);
             if written.iter().any(|(other, _)| *other == key) {
                 continue;
@@ -276,18 +297,18 @@ impl Client {
         let committed = unless_crashed(&self.world, node, boot_id, store.commit(txn)).await;
         match committed {
             Some(Ok(committed)) => {
-                let writes = written.iter().zip(&committed.revisions);
-                for ((key, value), revision) in writes {
+                // Each change has a revision of its own, so it is recorded as a separate write.
+                for ((key, value), revision) in written.iter().zip(&committed.revisions) {
                     let single = Committed {
                         revision: *revision,
                         revisions: Vec::new(),
                     };
-                    self.record_write(node, key, value, Some(Ok(single)));
+                    record_write(&self.world, node, key, value, Some(Ok(single)));
                 }
             }
-            other => {
+            failure => {
                 for (key, value) in &written {
-                    self.record_write(node, key, value, other.clone());
+                    record_write(&self.world, node, key, value, failure.clone());
                 }
             }
         }
@@ -295,11 +316,7 @@ impl Client {
 
     /// Deletes one of this client's own keys.
     async fn remove(&mut self, store: &Store, node: u64, boot_id: u64) {
-        let name = format!(
-            "own-{}-{}",
-            self.number,
-            self.random.random_range(0..OWN_KEYS)
-        );
+        let name = self.own_name();
         let txn = Txn::new().with(Change::Delete {
             key: key("pods", &name),
             expect: Expect::Any,
@@ -309,16 +326,6 @@ impl Client {
             let mut model = self.world.model();
             model.newest_reported = model.newest_reported.max(committed.revision.0);
         }
-    }
-
-    fn record_write(
-        &self,
-        node: u64,
-        key: &Key,
-        value: &str,
-        response: Option<Result<Committed, CommitError>>,
-    ) -> Outcome {
-        record_write(&self.world, node, key, value, response)
     }
 }
 

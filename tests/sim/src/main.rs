@@ -157,12 +157,13 @@ fn run_seeds(cli: &Cli) -> anyhow::Result<bool> {
                 if task >= tasks || should_stop {
                     return Ok(());
                 }
-                let seed = cli.from
-                    + if task < cli.seeds {
-                        task
-                    } else {
-                        task - cli.seeds
-                    };
+                // The tasks after the first `cli.seeds` are the second runs.
+                let offset = if task < cli.seeds {
+                    task
+                } else {
+                    task - cli.seeds
+                };
+                let seed = cli.from + offset;
                 let result = run_in_child(seed, cli.seconds)?;
                 if let Some(violation) = &result.violation {
                     stop.store(true, Ordering::Relaxed);
@@ -189,9 +190,14 @@ fn run_seeds(cli: &Cli) -> anyhow::Result<bool> {
     let results = results
         .into_inner()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
+    Ok(summarize(&results))
+}
+
+/// Prints the summary of each seed's runs, and returns whether the search has passed.
+fn summarize(results: &BTreeMap<u64, Vec<SeedResult>>) -> bool {
     let mut totals = Totals::default();
     let (mut failed, mut same, mut differ) = (0, 0, 0);
-    for (seed, runs) in &results {
+    for (seed, runs) in results {
         totals.add(&runs[0].totals);
         failed += u64::from(runs.iter().any(|run| run.violation.is_some()));
         if let [first, second] = runs.as_slice() {
@@ -216,5 +222,5 @@ fn run_seeds(cli: &Cli) -> anyhow::Result<bool> {
     if !never_happened.is_empty() {
         println!("never happened: {}", never_happened.join(", "));
     }
-    Ok(failed == 0 && differ == 0 && never_happened.is_empty())
+    failed == 0 && differ == 0 && never_happened.is_empty()
 }

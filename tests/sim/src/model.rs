@@ -149,13 +149,15 @@ impl Model {
             Some((known, _)) if *known != payload_hash => Err(format!(
                 "log matching: node {node} has a different entry than another node at {id}"
             )),
-            Some((_, before)) => {
-                if before.is_some() && previous.is_some() && *before != previous {
+            // The predecessor is unknown for the first entry that a replica reports, so
+            // predecessors are compared only if both are known.
+            Some((_, known_previous)) => {
+                if known_previous.is_some() && previous.is_some() && *known_previous != previous {
                     return Err(format!(
-                        "log matching: before {id} node {node} has {previous:?}, another has {before:?}"
+                        "log matching: before {id} node {node} has {previous:?}, another has {known_previous:?}"
                     ));
                 }
-                *before = before.or(previous);
+                *known_previous = known_previous.or(previous);
                 Ok(())
             }
         }
@@ -195,11 +197,12 @@ impl Model {
                 self.next_index()
             ));
         }
-        let entry_epoch = entry_id(id).0;
+        let (entry_epoch, _) = entry_id(id);
         match payload {
             Payload::Blank => {}
             Payload::Membership(_) => self.memberships += 1,
             Payload::Normal(Command::Raise(raise)) => {
+                // A raise has no effect in another epoch, and never lowers the level.
                 if (raise.epoch.term, raise.epoch.node) == entry_epoch && raise.to > self.level {
                     self.level = raise.to;
                     self.raises += 1;
@@ -254,6 +257,8 @@ impl Model {
         Encoded::new(json).map_err(|error| format!("the splice of {key} at {id}: {error}"))
     }
 
+    /// Applies one change as the next revision. Fails if the change writes a value that must not be
+    /// written, or if another write was acknowledged with that revision.
     fn apply_change(
         &mut self,
         id: &LogId,
@@ -272,42 +277,19 @@ impl Model {
             self.digest = self.digest.wrapping_sub(stored.hash);
         }
         let value = match (&written, before) {
+            // The deletion of a missing key uses no revision.
             (None, None) => return Ok(()),
+            // A deletion's event has the deleted value.
             (None, Some(stored)) => stored.value,
-            (Some(object), _) => {
-                // This is the object's JSON with its `resourceVersion`.
-                let json = object.at(Revision(revision));
-                let (value, planned) = value_and_epoch(&json);
-                if planned.is_some_and(|planned| planned != entry_epoch) {
-                    return Err(format!(
-                        "a controller's write planned under {planned:?} was accepted under {entry_epoch:?}: {value} at {id}"
-                    ));
-                }
-                if self.refused.contains(&value) {
-                    return Err(format!(
-                        "{value} was written at {id}, although its write was refused"
-                    ));
-                }
-                if !self.values.insert(value.clone()) {
-                    return Err(format!("{value} was written a second time, at {id}"));
-                }
-                let hash = object_digest(key, revision, &json);
-                self.digest = self.digest.wrapping_add(hash);
-                let stored = StoredObject {
-                    revision,
-                    value: value.clone(),
-                    hash,
-                    json: json.to_vec(),
-                };
-                self.objects.insert(key.clone(), stored);
-                value
-            }
+            (Some(object), _) => self.store_object(id, entry_epoch, key, object, revision)?,
         };
         let deleted = written.is_none();
         self.history
             .entry(key.clone())
             .or_default()
             .push((revision, (!deleted).then(|| value.clone())));
+        // A client may already have got this revision in a response. It must then be the same
+        // write.
         if let Some((promised_key, promised_value)) = self.unapplied_acks.remove(&revision)
             && (promised_key != *key || promised_value != value)
         {
@@ -319,6 +301,45 @@ impl Model {
             value,
         });
         Ok(())
+    }
+
+    /// Stores `object` at `revision`, and returns its value. Fails if that value must not be
+    /// written.
+    fn store_object(
+        &mut self,
+        id: &LogId,
+        entry_epoch: EpochId,
+        key: &Key,
+        object: &Encoded,
+        revision: u64,
+    ) -> Result<String, String> {
+        // This is the object's JSON with its `resourceVersion`.
+        let json = object.at(Revision(revision));
+        let (value, planned) = value_and_epoch(&json);
+        if planned.is_some_and(|planned| planned != entry_epoch) {
+            return Err(format!(
+                "a controller's write planned under {planned:?} was accepted under {entry_epoch:?}: {value} at {id}"
+            ));
+        }
+        if self.refused.contains(&value) {
+            return Err(format!(
+                "{value} was written at {id}, although its write was refused"
+            ));
+        }
+        let is_new = self.values.insert(value.clone());
+        if !is_new {
+            return Err(format!("{value} was written a second time, at {id}"));
+        }
+        let hash = object_digest(key, revision, &json);
+        self.digest = self.digest.wrapping_add(hash);
+        let stored = StoredObject {
+            revision,
+            value: value.clone(),
+            hash,
+            json: json.to_vec(),
+        };
+        self.objects.insert(key.clone(), stored);
+        Ok(value)
     }
 
     /// The level after all entries that the model has applied.
@@ -431,7 +452,6 @@ impl Model {
         revision: u64,
         event: Option<&Event>,
     ) -> Result<(), String> {
-        let index_after = |revision: u64| usize::try_from(revision).unwrap_or(usize::MAX);
         if revision < after || (event.is_some() && revision == after) {
             return Err(format!(
                 "watch contract: an event of revision {revision} came after one of {after}"
@@ -442,19 +462,26 @@ impl Model {
                 "watch contract: revision {revision} was seen before it was applied"
             ));
         }
-        let skipped = self.events[index_after(after)..index_after(revision)]
-            .iter()
-            .zip(after + 1..)
-            .find(|(past, at)| range.contains(&past.key) && !(event.is_some() && *at == revision));
-        if let Some((past, at)) = skipped {
-            return Err(format!(
-                "watch contract: after {after} came {revision}, and {past:?} of {at} never did"
-            ));
+        let change_at = |revision: u64| &self.events[revision as usize - 1];
+        // The changes that were not delivered must be outside `range`. For a step from 4 to 7 with
+        // an event, those are the revisions 5 and 6.
+        let last_undelivered = if event.is_some() {
+            revision - 1
+        } else {
+            revision
+        };
+        for at in after + 1..=last_undelivered {
+            let past = change_at(at);
+            if range.contains(&past.key) {
+                return Err(format!(
+                    "watch contract: after {after} came {revision}, and {past:?} of {at} never did"
+                ));
+            }
         }
         match event {
-            Some(event) if self.events[index_after(revision) - 1] != *event => Err(format!(
+            Some(event) if change_at(revision) != event => Err(format!(
                 "watch contract: {revision} is {:?} and was seen as {event:?}",
-                self.events[index_after(revision) - 1]
+                change_at(revision)
             )),
             _ => Ok(()),
         }

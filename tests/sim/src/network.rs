@@ -1,9 +1,11 @@
-//! The Raft transport of a simulated replica. Messages can be delayed, reordered, duplicated or
-//! lost, and links can be cut in one direction or both.
+//! The Raft transport of a simulated replica. Messages are encoded and decoded, as between real
+//! servers. They can be delayed, reordered, duplicated or lost, and links can be cut in one
+//! direction or both. There are two mechanisms:
 //!
-//! Messages are encoded and decoded, as between real servers. A request is duplicated only if Raft
-//! must tolerate receiving it twice. A forwarded client write arrives at most once, as over TCP. A
-//! stream of appends keeps its order and loses no single message, but the whole stream can break.
+//! - `call` carries one request and its response. A request is duplicated only if Raft must
+//!   tolerate receiving it twice. A forwarded client write arrives at most once, as over TCP.
+//! - `appends` carries a stream of AppendEntries requests. The stream keeps its order and loses no
+//!   single message, but the whole stream can break.
 //!
 //! A replica's `boot_id` rises at each restart. Messages belong to one boot, so a crashed process
 //! can neither send nor respond.
@@ -37,6 +39,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::world::World;
+use Semantics::{AtMostOnce, Idempotent};
 use links::{Delivery, RETRANSMIT};
 pub use links::{LinkQuality, Network};
 
@@ -106,6 +109,13 @@ enum NoResponse {
     Unknown,
 }
 
+/// Whether a request may be delivered twice.
+#[derive(Clone, Copy, PartialEq)]
+enum Semantics {
+    Idempotent,
+    AtMostOnce,
+}
+
 type TransportError = Unreachable<TypeConfig>;
 
 impl From<NoResponse> for TransportError {
@@ -125,15 +135,19 @@ pub struct SimTransport {
 }
 
 impl SimTransport {
-    /// Sends `request`, runs `handler` on the peer, and returns its response. Only an idempotent
-    /// request may be delivered twice. `label` names the request in the trace.
+    /// Sends `request`, runs `handler` on the peer, and returns its response. `label` names the
+    /// request in the trace.
+    ///
+    /// The network first decides whether the request is lost, delayed or duplicated. A task then
+    /// carries each copy to the peer and the response back, while the caller waits for up to
+    /// `time_limit`. If the caller's own replica has crashed, the call never returns.
     async fn call<Q, A, F>(
         &self,
         to: u64,
         label: &'static str,
         time_limit: Duration,
         request: &Q,
-        is_idempotent: bool,
+        semantics: Semantics,
         handler: impl Fn(Peer, Q) -> F + Send + Sync + 'static,
     ) -> Result<A, NoResponse>
     where
@@ -142,6 +156,7 @@ impl SimTransport {
         F: Future<Output = Result<A, NoResponse>> + Send,
     {
         let (world, from, boot_id) = (&self.world, self.from, self.boot_id);
+        let is_idempotent = semantics == Idempotent;
         if !world.is_alive(from, boot_id) {
             // A replica sends its first requests while it is starting, before it counts as alive.
             // Give it time to finish starting. If it is still not alive then, it has crashed.
@@ -159,35 +174,39 @@ impl SimTransport {
                 world.count(|totals| totals.lost += 1);
                 // For Raft's own requests, a loss is simulated as a connection reset, which the
                 // sender notices early. A forwarded write waits for its timeout.
-                sleep(if is_idempotent {
+                let noticed_after = if is_idempotent {
                     RETRANSMIT
                 } else {
                     time_limit
-                })
-                .await;
+                };
+                sleep(noticed_after).await;
                 return Err(NoResponse::Unknown);
             }
-            Delivery::After(delay, duplicate_delay) => {
-                (delay, duplicate_delay.filter(|_| is_idempotent))
-            }
+            Delivery::After(delay, duplicate_delay) => (delay, duplicate_delay),
         };
         let handler = Arc::new(handler);
-        // A duplicate is delivered too, but its response is discarded.
         let mut deliveries = vec![(delay, Some(reply))];
-        deliveries.extend(duplicate_delay.map(|duplicate_delay| (duplicate_delay, None)));
+        if is_idempotent && let Some(duplicate_delay) = duplicate_delay {
+            // A duplicate has no `reply` channel, so its response is discarded.
+            deliveries.push((duplicate_delay, None));
+        }
         for (delay, reply) in deliveries {
             let (world, bytes, handler) = (world.clone(), bytes.clone(), handler.clone());
             tokio::spawn(async move {
+                // The request takes time for the bandwidth, the distance and its random delay. It
+                // is lost if the link stays cut.
                 transmit(&world, to, bytes.len() as u64).await;
                 let latency = world.network().arrival(from, to) - Instant::now();
                 travel(&world, from, to, delay + latency).await;
                 if !gets_through(&world, from, to, is_idempotent).await {
                     return world.count(|totals| totals.lost += 1);
                 }
-                let peer = world.network().peers.get(&to).cloned();
-                let Some((peer, peer_boot_id)) = peer.zip(world.boot_id(to)) else {
+                // The request has arrived. A peer that is down refuses the connection.
+                let Some((peer, peer_boot_id)) = running_peer(&world, to) else {
                     world.count(|totals| totals.refused_connections += 1);
-                    drop(reply.map(|reply| reply.send(Err(NoResponse::Refused))));
+                    if let Some(reply) = reply {
+                        _ = reply.send(Err(NoResponse::Refused));
+                    }
                     return;
                 };
                 if reply.is_none() {
@@ -199,6 +218,8 @@ impl SimTransport {
                 };
                 let response = handler(peer, request).await;
                 world.check_replicas();
+                // The response is lost if the peer has crashed meanwhile. Otherwise it travels
+                // back, and can be lost or delayed too.
                 if !world.is_alive(to, peer_boot_id) {
                     return;
                 }
@@ -209,8 +230,10 @@ impl SimTransport {
                 let response = response.map(|response| wire::encode(&response));
                 let latency = world.network().arrival(to, from) - Instant::now();
                 travel(&world, to, from, delay + latency).await;
-                if gets_through(&world, to, from, is_idempotent).await {
-                    drop(reply.map(|reply| reply.send(response)));
+                if gets_through(&world, to, from, is_idempotent).await
+                    && let Some(reply) = reply
+                {
+                    _ = reply.send(response);
                 }
             });
         }
@@ -239,6 +262,18 @@ impl SimTransport {
         sleep(RETRANSMIT).await;
         false
     }
+}
+
+/// Returns replica `id` and its boot ID, unless it is down.
+fn running_peer(world: &World, id: u64) -> Option<(Peer, u64)> {
+    let peer = world.network().peers.get(&id).cloned();
+    let boot_id = world.boot_id(id);
+    Some((peer?, boot_id?))
+}
+
+/// The error that breaks a stream of appends.
+fn broken_stream() -> RPCError<TypeConfig> {
+    TransportError::from(NoResponse::Unknown).into()
 }
 
 /// Converts the error of a peer whose Raft instance has stopped.
@@ -280,10 +315,26 @@ impl Transport for SimTransport {
                 Ok(response)
             }
         };
-        let response = self.call(id, "append", option.hard_ttl(), &request, true, handle);
+        let response = self.call(
+            id,
+            "append",
+            option.hard_ttl(),
+            &request,
+            Idempotent,
+            handle,
+        );
         Ok(response.await.map_err(TransportError::from)?)
     }
 
+    /// Opens a stream of appends. Two tasks carry its messages, and stamp each with its arrival
+    /// time. `in_order` delivers each message at that time.
+    ///
+    /// ```text
+    /// requests  -> first task  -> in_order -> peer
+    /// result    <- in_order <- second task <- peer
+    /// ```
+    ///
+    /// Either task breaks the stream by sending an error as a response.
     async fn appends(
         &self,
         to: &Target,
@@ -294,15 +345,16 @@ impl Transport for SimTransport {
         if !world.is_alive(from, boot_id) {
             return pending().await;
         }
-        let peer = world.network().peers.get(&id).cloned();
-        let Some((peer, peer_boot_id)) = peer.zip(world.boot_id(id)) else {
+        let Some((peer, peer_boot_id)) = running_peer(&world, id) else {
             world.count(|totals| totals.refused_connections += 1);
             sleep(REFUSAL_DELAY).await;
             return Err(TransportError::from(NoResponse::Refused).into());
         };
         let (request_sender, request_receiver) = mpsc::channel(MAX_IN_FLIGHT);
         let (response_sender, response_receiver) = mpsc::channel(MAX_IN_FLIGHT);
-        let (sender_world, errors) = (world.clone(), response_sender.clone());
+        let (sender_world, error_sender) = (world.clone(), response_sender.clone());
+        // A response does not name the leader that it acknowledges. So the first task notes the
+        // vote of each request, and the second task passes that vote to `record_append`.
         let latest_vote = Arc::new(parking_lot::Mutex::new(None::<Vote>));
         let latest_vote_writer = latest_vote.clone();
         // This task carries the requests to the peer.
@@ -315,8 +367,9 @@ impl Transport for SimTransport {
                     && sender_world.is_alive(id, peer_boot_id);
                 if !carried {
                     sender_world.trace(format_args!("{from}>{id} appends break"));
-                    let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
-                    drop(errors.send((Instant::now(), Err(broken))).await);
+                    let _ = error_sender
+                        .send((Instant::now(), Err(broken_stream())))
+                        .await;
                     return;
                 }
                 sender_world.trace(format_args!("{from}>{id} appends {}", bytes.len()));
@@ -337,20 +390,25 @@ impl Transport for SimTransport {
             let mut responses = std::pin::pin!(peer.appends(in_order(request_receiver)));
             loop {
                 let next = timeout(KEEPALIVE, responses.next()).await;
-                let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
                 if !world.is_alive(id, peer_boot_id) {
-                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
+                    let _ = response_sender
+                        .send((Instant::now(), Err(broken_stream())))
+                        .await;
                     return;
                 }
                 let response = match next {
                     Ok(Some(response)) => response,
                     Ok(None) => break,
+                    // The stream was idle for `KEEPALIVE`. Keep waiting, unless the leader has
+                    // dropped the stream.
                     Err(_) if response_sender.is_closed() => return,
                     Err(_) => continue,
                 };
                 world.check_replicas();
                 let Ok(response) = response else {
-                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
+                    let _ = response_sender
+                        .send((Instant::now(), Err(broken_stream())))
+                        .await;
                     return;
                 };
                 if let (Ok(last), Some(vote)) = (&response, *latest_vote.lock()) {
@@ -359,7 +417,9 @@ impl Transport for SimTransport {
                 let bytes = wire::encode(&response);
                 if !SimTransport::carry(&world, id, from).await || !world.is_alive(from, boot_id) {
                     world.trace(format_args!("{id}>{from} responses break"));
-                    let _ = response_sender.send((Instant::now(), Err(broken))).await;
+                    let _ = response_sender
+                        .send((Instant::now(), Err(broken_stream())))
+                        .await;
                     return;
                 }
                 let Ok(response) = wire::decode::<AppendResult<TypeConfig>>(&bytes) else {
@@ -396,7 +456,7 @@ impl Transport for SimTransport {
                 Ok(response)
             }
         };
-        let response = self.call(id, "vote", option.hard_ttl(), &request, true, handle);
+        let response = self.call(id, "vote", option.hard_ttl(), &request, Idempotent, handle);
         Ok(response.await.map_err(TransportError::from)?)
     }
 
@@ -408,7 +468,14 @@ impl Transport for SimTransport {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let handle =
             |peer: Peer, request| async move { peer.pre_vote(request).await.map_err(stopped) };
-        let response = self.call(to.id, "pre-vote", option.hard_ttl(), &request, true, handle);
+        let response = self.call(
+            to.id,
+            "pre-vote",
+            option.hard_ttl(),
+            &request,
+            Idempotent,
+            handle,
+        );
         Ok(response.await.map_err(TransportError::from)?)
     }
 
@@ -425,6 +492,8 @@ impl Transport for SimTransport {
         };
         let frames: Vec<_> = snapshot.snapshot.frames().collect();
         let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
+        // The snapshot's data only takes time on the link. `call` then carries just the head, and
+        // the handler gets the frames directly.
         let sent = timeout(option.hard_ttl(), transmit(&self.world, to.id, bytes)).await;
         sent.map_err(|_| TransportError::from(NoResponse::Unknown))?;
         let world = self.world.clone();
@@ -448,7 +517,7 @@ impl Transport for SimTransport {
             }
         };
         let time_limit = option.hard_ttl().min(Duration::from_secs(5));
-        let response = self.call(to.id, "snapshot", time_limit, &head, true, handle);
+        let response = self.call(to.id, "snapshot", time_limit, &head, Idempotent, handle);
         Ok(response.await.map_err(TransportError::from)?)
     }
 
@@ -461,7 +530,14 @@ impl Transport for SimTransport {
         let handle = |peer: Peer, request| async move {
             peer.transfer_leader(request).await.map_err(stopped)
         };
-        let response = self.call(to.id, "transfer", option.hard_ttl(), &request, true, handle);
+        let response = self.call(
+            to.id,
+            "transfer",
+            option.hard_ttl(),
+            &request,
+            Idempotent,
+            handle,
+        );
         Ok(response.await.map_err(TransportError::from)?)
     }
 
@@ -472,7 +548,14 @@ impl Transport for SimTransport {
                 ForwardError::Unknown => NoResponse::Unknown,
             })
         };
-        let response = self.call(to.id, "propose", FORWARD_TIMEOUT, &batch, false, handle);
+        let response = self.call(
+            to.id,
+            "propose",
+            FORWARD_TIMEOUT,
+            &batch,
+            AtMostOnce,
+            handle,
+        );
         // `Nothing` means that the write had no effect.
         response.await.map_err(|cause| match cause {
             NoResponse::Refused => ForwardError::Nothing,
@@ -490,7 +573,7 @@ impl Transport for SimTransport {
             "read-index",
             FORWARD_TIMEOUT,
             &empty_request,
-            true,
+            Idempotent,
             handle,
         );
         response.await.map_err(|_| ForwardError::Nothing)

@@ -2,8 +2,7 @@
 //! load, ends all faults, and then runs the final checks.
 //!
 //! The [`World`] holds the simulated machines and network. It compares the replicas with the
-//! *model*, a reference implementation of the store. `write_counter` gives each write of the final
-//! checks a unique value.
+//! *model*, a reference implementation of the store.
 
 mod liveness;
 mod recovery;
@@ -56,23 +55,24 @@ pub fn play(seed: u64, seconds: u64, print: bool) -> anyhow::Result<Report> {
     let report = runtime.block_on(async {
         let world = World::new(seed, print);
         let mut failed = world.failed();
-        let violation = tokio::select! {
+        // The first violation ends the simulation early.
+        tokio::select! {
             biased;
-            _ = failed.wait_for(Option::is_some) => None,
-            () = simulate(world.clone(), seconds) => None,
-        };
-        let violation: Option<String> = violation.or_else(|| failed.borrow().clone());
+            _ = failed.wait_for(Option::is_some) => {}
+            () = simulate(world.clone(), seconds) => {}
+        }
+        let violation: Option<String> = failed.borrow().clone();
         let trace = world.lock_trace();
+        let (hash, lines) = (trace.hash(), trace.lines());
+        let last_lines = trace.last().cloned().collect();
+        drop(trace);
         Report {
             seed,
             violation,
-            hash: trace.hash(),
-            lines: trace.lines(),
-            last_lines: trace.last().cloned().collect(),
-            totals: {
-                drop(trace);
-                world.totals()
-            },
+            hash,
+            lines,
+            last_lines,
+            totals: world.totals(),
         }
     });
     // The remaining tasks, such as the replicas, would never finish.
@@ -80,8 +80,10 @@ pub fn play(seed: u64, seconds: u64, print: bool) -> anyhow::Result<Report> {
     Ok(report)
 }
 
+/// Runs the five numbered phases of a seed. A failed check is recorded in `world`.
 async fn simulate(world: World, seconds: u64) {
     let mut random = world.random(0);
+    // 1. Form a cluster of three replicas.
     for id in 1..=3 {
         world.start(id).await;
     }
@@ -100,6 +102,9 @@ async fn simulate(world: World, seconds: u64) {
     {
         return;
     }
+
+    // 2. Start the load: clients, controllers and watchers. The watchers run until phase 5 sends
+    //    them the last revision through `end_sender`.
     tokio::spawn(retention::check_log_bounds(world.clone()));
     let begun = Instant::now();
     let end = begun + Duration::from_secs(seconds);
@@ -120,13 +125,15 @@ async fn simulate(world: World, seconds: u64) {
             end_revision.clone(),
         ));
     }
-    let plan = plan(&mut random, seconds);
+
+    // 3. Inject the planned faults. Then end all faults, and wait for the load to finish.
+    let faults = plan(&mut random, seconds);
     let mut effects = JoinSet::new();
     let raise_after = Duration::from_secs(random.random_range(0..seconds.max(2) / 2));
     effects.spawn(raise_level(world.clone(), begun + raise_after, end));
     // The ID of the next new machine. IDs are never reused.
     let mut next_id = 4;
-    for (at, fault) in plan {
+    for (at, fault) in faults {
         sleep_until(begun + at).await;
         world.trace(format_args!("fault: {fault}"));
         world.count(|totals| totals.faults += 1);
@@ -140,6 +147,10 @@ async fn simulate(world: World, seconds: u64) {
         history.extend(done.unwrap_or_default());
     }
     while controllers.join_next().await.is_some() {}
+
+    // 4. Run the scenarios that bring their own faults. Before each, every member must have caught
+    //    up.
+    // The counter gives each write of these scenarios a unique value.
     let mut write_counter = 0;
     write_and_replicate(&world, &mut write_counter).await;
     let liveness_result = Box::pin(liveness::check(
@@ -156,6 +167,9 @@ async fn simulate(world: World, seconds: u64) {
     write_and_replicate(&world, &mut write_counter).await;
     recovery::roll_back(&world, &mut random, &mut write_counter).await;
     end_all_faults(&world).await;
+
+    // 5. Check that every watch reaches the last write, that no write was lost, and that the
+    //    history is linearizable. The reset comes last, because it stops the cluster.
     let last = write_and_replicate(&world, &mut write_counter).await;
     end_sender.send_replace(last);
     let watchers_done = timeout(RECOVERY_TIMEOUT, async {
@@ -178,7 +192,7 @@ fn pick_random(random: &mut StdRng, of: &[u64]) -> Option<u64> {
 }
 
 /// Begins `fault`. A task in `effects` carries out the rest of the fault, such as the restart after
-/// a crash. A fault's field `leader` says whether the fault hits the leader or a follower.
+/// a crash.
 #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
 fn begin_fault(
     world: &World,
@@ -189,25 +203,27 @@ fn begin_fault(
 ) {
     let running = world.running();
     let leader = world.leader().map(|(id, _)| id);
-    let others: Vec<u64> = running
+    let followers: Vec<u64> = running
         .iter()
         .copied()
         .filter(|id| Some(*id) != leader)
         .collect();
-    let choose = |leads: bool, random: &mut StdRng| match leader {
-        Some(leader) if leads => Some(leader),
-        _ => pick_random(random, &others),
+    // Picks the leader if `hits_leader` is true and there is a leader, and otherwise a follower.
+    let choose = |hits_leader: bool, random: &mut StdRng| match leader {
+        Some(leader) if hits_leader => Some(leader),
+        _ => pick_random(random, &followers),
     };
     let task_world = world.clone();
     match fault {
         Fault::Crash {
-            leader,
+            leader: hits_leader,
             writes,
             down,
         } => {
-            let Some(id) = choose(leader, random) else {
+            let Some(id) = choose(hits_leader, random) else {
                 return;
             };
+            // With `writes`, the power fails after that many more disk writes, and otherwise now.
             if let (Some(writes), Some(disk)) = (writes, world.disk(id)) {
                 disk.fail_after(writes);
             } else {
@@ -249,8 +265,11 @@ fn begin_fault(
                 restart_crashed_after(task_world, down).await;
             });
         }
-        Fault::Isolate { leader, lasts } => {
-            if let Some(id) = choose(leader, random) {
+        Fault::Isolate {
+            leader: hits_leader,
+            lasts,
+        } => {
+            if let Some(id) = choose(hits_leader, random) {
                 partition(world, &[id], &world.all());
                 effects.spawn(heal_after(task_world, lasts));
             }
@@ -264,13 +283,13 @@ fn begin_fault(
             }
         }
         Fault::Lag { lasts } => {
-            if let Some(id) = choose(false, random) {
+            if let Some(id) = pick_random(random, &followers) {
                 partition(world, &[id], &world.all());
                 effects.spawn(heal_after(task_world, lasts));
             }
         }
         Fault::OneWay { from_leader, lasts } => {
-            if let (Some(leader), Some(other)) = (leader, pick_random(random, &others)) {
+            if let (Some(leader), Some(other)) = (leader, pick_random(random, &followers)) {
                 let (from, to) = if from_leader {
                     (leader, other)
                 } else {
@@ -290,6 +309,7 @@ fn begin_fault(
             partition(world, &few, &all);
             effects.spawn(heal_after(task_world, lasts));
         }
+        // All links lose, duplicate and delay more messages.
         Fault::Weather {
             lost,
             doubled,
@@ -330,7 +350,7 @@ fn begin_fault(
             }
         }
         Fault::SlowLink { rate, lasts } => {
-            if let Some(id) = choose(false, random) {
+            if let Some(id) = pick_random(random, &followers) {
                 effects.spawn(retention::slow_link(task_world, id, rate, lasts));
             }
         }
@@ -348,16 +368,19 @@ fn begin_fault(
         }
         Fault::Replace => {
             let gone = pick_random(random, &world.all());
-            let new = *next_id;
+            effects.spawn(replace_member(task_world, Some(*next_id), gone));
             *next_id += 1;
-            effects.spawn(replace_member(task_world, Some(new), gone));
         }
+        // A cluster of five or more loses a machine, and a smaller one gains a machine.
         Fault::Resize => {
             let all = world.all();
-            let gone = (all.len() > 4).then(|| pick_random(random, &all)).flatten();
-            let new = (all.len() < 5).then_some(*next_id);
-            *next_id += u64::from(new.is_some());
-            effects.spawn(replace_member(task_world, new, gone));
+            if all.len() >= 5 {
+                let gone = pick_random(random, &all);
+                effects.spawn(replace_member(task_world, None, gone));
+            } else {
+                effects.spawn(replace_member(task_world, Some(*next_id), None));
+                *next_id += 1;
+            }
         }
     }
 }
@@ -429,31 +452,31 @@ async fn replace_member(world: World, new: Option<u64>, gone: Option<u64>) {
     let deadline = Instant::now() + Duration::from_secs(20);
     if let Some(new) = new {
         world.start(new).await;
-        let joined = retry_on_leader(&world, deadline, |members| async move {
+        let join = retry_on_leader(&world, deadline, |members| async move {
             members.add(new, &format!("server-{new}")).await?;
             let soon = Instant::now() + Duration::from_secs(4);
             members.promote(new, soon).await
         });
-        let joined = joined.await;
+        let joined = join.await;
         world.trace(format_args!("{new} joins: {joined}"));
         if !joined {
             // `new` may have been added as a learner without being promoted.
-            let removed = retry_on_leader(
+            let removal = retry_on_leader(
                 &world,
                 deadline + Duration::from_secs(20),
                 |members| async move { members.remove(new).await },
             );
-            if removed.await && !is_member(&world, new) {
+            if removal.await && !is_member(&world, new) {
                 world.decommission(new);
             }
             return;
         }
     }
     if let Some(gone) = gone {
-        let removed = retry_on_leader(&world, deadline, |members| async move {
+        let removal = retry_on_leader(&world, deadline, |members| async move {
             members.remove(gone).await
         });
-        let removed = removed.await;
+        let removed = removal.await;
         world.trace(format_args!("{gone} is removed: {removed}"));
         if removed && !is_member(&world, gone) {
             world.decommission(gone);
@@ -492,6 +515,7 @@ where
                         return true;
                     }
                 }
+                // The leader refuses the change itself, so it is not retried.
                 Ok(Err(MemberError::Last(_) | MemberError::Majority { .. })) => return false,
                 Ok(Err(_)) | Err(_) => {}
             }

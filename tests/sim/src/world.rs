@@ -1,8 +1,8 @@
 //! The state of a Raft simulation: its machines, disks, network and trace.
 //!
-//! The replicas are compared with the *model*, a reference implementation of the store. The first
-//! violated invariant ends the run. A machine's `boot_id` rises at each start of its replica, and
-//! so distinguishes the current process from one that has crashed.
+//! The first failed check ends the run. `check_replicas` compares the replicas with a [`Model`] of
+//! the store. `check_disk` verifies after a restart that a replica has not forgotten a vote that it
+//! granted, or an entry that it acknowledged.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use caravel_api::Revision;
 use caravel_sim::trace::Trace;
-use caravel_store::simulation::Disk;
+use caravel_store::simulation::{Disk, LogPosition};
 use caravel_store::{LogId, Store, Vote};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -52,16 +52,17 @@ struct Inner {
 #[derive(Default)]
 struct Machine {
     disk: Disk,
+    /// Rises at each start, and so tells the current process from one that has crashed.
     boot_id: u64,
-    running: Option<Store>,
+    replica: Option<Store>,
     /// Whether a replica is opening the disk. Like sled's lock, it excludes a second replica.
     opening: bool,
     health: Arc<Mutex<DiskHealth>>,
     checked: Checked,
     /// The newest vote that the replica has granted, which must survive a crash.
-    vote: Option<Vote>,
+    granted: Option<Vote>,
     /// The last entry that the replica has acknowledged, with the vote of the leader that sent it.
-    log: Option<(Vote, LogId)>,
+    acknowledged: Option<(Vote, LogId)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -83,17 +84,19 @@ struct Checked {
 
 impl World {
     pub fn new(seed: u64, print: bool) -> Self {
-        let random = |stream: u64| StdRng::seed_from_u64(seed.wrapping_mul(8) + stream);
+        let network_random = StdRng::seed_from_u64(seed.wrapping_mul(8) + 1);
+        let disk_random = StdRng::seed_from_u64(seed.wrapping_mul(8) + 2);
+        // With every fourth seed, replicas send appends as single requests instead.
+        let streams_appends = seed % 4 != 3;
         World(Arc::new(Inner {
             seed,
             begun: Instant::now(),
-            // In one seed of four, replicas send appends as single requests, and not as streams.
-            network: Mutex::new(Network::new(random(1), seed % 4 != 3)),
+            network: Mutex::new(Network::new(network_random, streams_appends)),
             machines: Mutex::default(),
             model: Mutex::default(),
             trace: Mutex::new(Trace::new(print)),
             totals: Mutex::default(),
-            disk_random: Mutex::new(random(2)),
+            disk_random: Mutex::new(disk_random),
             triggers: Mutex::default(),
             failed: watch::Sender::new(None),
         }))
@@ -148,9 +151,7 @@ impl World {
         self.0.failed.subscribe()
     }
 
-    /// Returns the run's statistics. `settled` counts the forwarded writes whose outcome a follower
-    /// took from the log. `deposed` counts the writes that were skipped because they were planned
-    /// under another leader.
+    /// Returns the run's statistics, including those that the model and the machines keep.
     pub fn totals(&self) -> Totals {
         let mut totals = self.0.totals.lock().clone();
         let model = self.model();
@@ -164,10 +165,9 @@ impl World {
         let machines = self.0.machines.lock();
         let truncations = machines.values().map(|machine| machine.disk.truncations());
         totals.log_truncations += truncations.sum::<u64>();
-        let running = machines
-            .values()
-            .filter_map(|machine| machine.running.as_ref());
-        totals.settled += running.map(|store| store.status().settled).sum::<u64>();
+        for store in machines.values().flat_map(|machine| &machine.replica) {
+            totals.settled += store.status().settled;
+        }
         totals
     }
 
@@ -178,11 +178,13 @@ impl World {
 
     /// The IDs of the machines whose replica is running.
     pub fn running(&self) -> Vec<u64> {
+        self.ids_where(|machine| machine.alive().is_some())
+    }
+
+    fn ids_where(&self, is_wanted: impl Fn(&Machine) -> bool) -> Vec<u64> {
         let machines = self.0.machines.lock();
-        let living = machines
-            .iter()
-            .filter(|(_, machine)| machine.alive().is_some());
-        living.map(|(id, _)| *id).collect()
+        let wanted = machines.iter().filter(|(_, machine)| is_wanted(machine));
+        wanted.map(|(id, _)| *id).collect()
     }
 
     /// Returns a machine's replica and its boot ID, if it is running.
@@ -219,7 +221,7 @@ impl World {
         let (disk, health, boot_id) = {
             let mut machines = self.0.machines.lock();
             let machine = machines.entry(id).or_default();
-            if machine.running.is_some() || machine.opening {
+            if machine.replica.is_some() || machine.opening {
                 return;
             }
             machine.opening = true;
@@ -238,10 +240,10 @@ impl World {
         };
         let world = self.clone();
         let latency = Arc::new(move || {
-            let usual = world.0.disk_random.lock().random_range(200..3_000);
+            let usual_micros = world.0.disk_random.lock().random_range(200..3_000);
             let DiskHealth { slow, hung_until } = *health.lock();
             let hang = hung_until.map_or(Duration::ZERO, |until| until - Instant::now());
-            hang + Duration::from_micros(usual * u64::from(1 + slow))
+            hang + Duration::from_micros(usual_micros * u64::from(1 + slow))
         });
         let opened = Store::open_simulated(config(id), Arc::new(transport), &disk, latency).await;
         let store = match opened {
@@ -259,7 +261,8 @@ impl World {
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
-        (machine.running, machine.opening) = (Some(store.clone()), false);
+        machine.replica = Some(store.clone());
+        machine.opening = false;
         let disk_check = machine.check_disk(id, position.vote, position.last);
         drop(machines);
         self.network().join(id, store.peer());
@@ -279,7 +282,7 @@ impl World {
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
-        let Some(store) = machine.running.take() else {
+        let Some(store) = machine.replica.take() else {
             return;
         };
         machine.disk.kill();
@@ -302,13 +305,7 @@ impl World {
 
     /// Crashes the machines whose disk has lost power by itself, after a set number of writes.
     pub fn crash_failed_disks(&self) {
-        let dead: Vec<u64> = {
-            let machines = self.0.machines.lock();
-            let dead = machines
-                .iter()
-                .filter(|(_, machine)| machine.running.is_some() && machine.disk.is_dead());
-            dead.map(|(id, _)| *id).collect()
-        };
+        let dead = self.ids_where(|machine| machine.replica.is_some() && machine.disk.is_dead());
         for id in dead {
             self.crash(id);
         }
@@ -324,27 +321,25 @@ impl World {
     }
 
     pub fn disk(&self, id: u64) -> Option<Disk> {
-        self.0
-            .machines
-            .lock()
-            .get(&id)
-            .map(|machine| machine.disk.clone())
+        Some(self.0.machines.lock().get(&id)?.disk.clone())
     }
 
     /// Rolls a stopped machine back to an older disk, so its votes and entries need not survive.
     pub fn replace_disk(&self, id: u64, disk: Disk) {
         if let Some(machine) = self.0.machines.lock().get_mut(&id) {
-            (machine.disk, machine.vote, machine.log) = (disk, None, None);
+            machine.disk = disk;
+            machine.granted = None;
+            machine.acknowledged = None;
         }
     }
 
     /// The last entry that a machine has acknowledged to a leader.
     pub fn last_acknowledged(&self, id: u64) -> Option<LogId> {
-        self.0.machines.lock().get(&id)?.log.map(|(_, last)| last)
+        let (_, last) = self.0.machines.lock().get(&id)?.acknowledged?;
+        Some(last)
     }
 
-    /// Returns the handle that slows or hangs a machine's disk. It has no effect on a removed
-    /// machine.
+    /// The handle that slows or hangs a machine's disk. It has no effect on a removed machine.
     pub fn disk_health(&self, id: u64) -> Arc<Mutex<DiskHealth>> {
         let machines = self.0.machines.lock();
         machines
@@ -379,9 +374,9 @@ impl World {
     /// Records that replica `id` has granted `vote`.
     pub fn record_vote(&self, id: u64, vote: Vote) {
         if let Some(machine) = self.0.machines.lock().get_mut(&id)
-            && machine.vote < Some(vote)
+            && machine.granted < Some(vote)
         {
-            machine.vote = Some(vote);
+            machine.granted = Some(vote);
         }
         self.trace(format_args!("{id} grants {vote}"));
         self.fire_crash_trigger(CrashTrigger::AfterVote, id);
@@ -394,11 +389,12 @@ impl World {
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
-        let is_new = machine.log.is_none_or(|(leader_vote, known)| {
+        // It is new if it goes to a newer leader, or covers more of the same leader's log.
+        let is_new = machine.acknowledged.is_none_or(|(leader_vote, known)| {
             leader_vote < vote || (leader_vote == vote && known.index < last.index)
         });
         if is_new {
-            machine.log = Some((vote, last));
+            machine.acknowledged = Some((vote, last));
         }
         drop(machines);
         if is_new {
@@ -409,46 +405,45 @@ impl World {
     /// Compares the log and the state of every running replica with the model.
     pub fn check_replicas(&self) {
         self.crash_failed_disks();
-        let mut new_lines = Vec::new();
-        {
-            let mut machines = self.0.machines.lock();
-            let mut model = self.model();
-            // The model reads new entries from the replicas' logs. A replica that has just
-            // installed a snapshot lacks those entries, so such replicas are checked last.
-            let mut ordered = Vec::from_iter(machines.iter_mut());
-            ordered.sort_by_cached_key(|(_, machine)| {
-                machine.alive().is_some_and(|store| {
-                    let next = model.next_index();
-                    store
-                        .log_position()
-                        .applied
-                        .is_some_and(|applied| applied.index >= next)
-                        && store
-                            .entries(next)
-                            .first()
-                            .is_none_or(|(at, _)| at.index != next)
-                })
-            });
-            for (id, machine) in ordered {
-                let Some(store) = machine.alive().cloned() else {
-                    continue;
-                };
-                let boot_id = machine.boot_id;
-                let result = check_replica(*id, boot_id, &store, &mut machine.checked, &mut model);
-                match result {
-                    Ok(lines) => new_lines.extend(lines),
-                    Err(violation) => {
-                        drop(model);
-                        drop(machines);
-                        return self.fail(violation);
-                    }
-                }
-            }
-        }
+        let new_lines = match self.compare_with_model() {
+            Ok(lines) => lines,
+            Err(violation) => return self.fail(violation),
+        };
         self.count(|totals| totals.checks += 1);
         for line in new_lines {
             self.trace(format_args!("{line}"));
         }
+    }
+
+    /// Returns lines for the trace, or the first violation.
+    fn compare_with_model(&self) -> Result<Vec<String>, String> {
+        let mut machines = self.0.machines.lock();
+        let mut model = self.model();
+        // The model reads new entries from the replicas' logs, so one that lacks them goes last.
+        let mut ordered = Vec::from_iter(machines.iter_mut());
+        ordered.sort_by_cached_key(|(_, machine)| machine.has_skipped(model.next_index()));
+        let mut lines = Vec::new();
+        for (&id, machine) in ordered {
+            let Some(store) = machine.alive().cloned() else {
+                continue;
+            };
+            let position = store.log_position();
+            check_log(id, &store, &position, &mut machine.checked, &mut model)?;
+            if let Some(applied) = position.applied
+                && position.applied != machine.checked.applied
+            {
+                lines.extend(check_state(id, &store, applied, &mut model)?);
+                machine.checked.applied = Some(applied);
+            }
+            // `record_leader` fails if a replica that has restarted leads its old term again.
+            if let Some(epoch) = *store.leadership().borrow() {
+                let is_new = model.record_leader((epoch.term, epoch.node), machine.boot_id)?;
+                if is_new {
+                    lines.push(format!("{id} leads in term {}", epoch.term));
+                }
+            }
+        }
+        Ok(lines)
     }
 
     /// Traces each replica's position in the log, to help with debugging a failure.
@@ -491,20 +486,36 @@ impl World {
 }
 
 impl Machine {
+    /// The running replica, unless its disk has already lost power.
     fn alive(&self) -> Option<&Store> {
-        self.running.as_ref().filter(|_| !self.disk.is_dead())
+        self.replica.as_ref().filter(|_| !self.disk.is_dead())
+    }
+
+    /// Whether the replica has applied the entry at `index` but lacks it, as after a snapshot.
+    fn has_skipped(&self, index: u64) -> bool {
+        let Some(store) = self.alive() else {
+            return false;
+        };
+        let applied = store.log_position().applied;
+        if applied.is_none_or(|applied| applied.index < index) {
+            return false;
+        }
+        let entries = store.entries(index);
+        entries.first().is_none_or(|(at, _)| at.index != index)
     }
 
     /// Checks, after a restart, that the disk has the vote and the entries that were acknowledged.
     fn check_disk(&self, id: u64, vote: Option<Vote>, last: Option<LogId>) -> Result<(), String> {
-        if vote < self.vote {
+        if vote < self.granted {
             return Err(format!(
                 "node {id} granted {} and has {} on its disk",
-                or_dash(self.vote.as_ref()),
+                or_dash(self.granted.as_ref()),
                 or_dash(vote.as_ref())
             ));
         }
-        match self.log {
+        // A newer leader may have truncated the log, so the entries are required only while the
+        // vote is unchanged.
+        match self.acknowledged {
             Some((leader_vote, promised)) if vote == Some(leader_vote) && last < Some(promised) => {
                 Err(format!(
                     "node {id} acknowledged {promised} and has {} on its disk",
@@ -520,70 +531,70 @@ fn or_dash<T: std::fmt::Display>(value: Option<&T>) -> String {
     value.map_or_else(|| "-".into(), ToString::to_string)
 }
 
-/// Compares one replica's new entries and its state with the model. Returns lines for the trace.
-fn check_replica(
+/// Checks that a replica's new log entries match those of the other replicas.
+fn check_log(
     id: u64,
-    boot_id: u64,
     store: &Store,
+    position: &LogPosition,
     checked: &mut Checked,
+    model: &mut Model,
+) -> Result<(), String> {
+    if position.last == checked.last && position.applied == checked.applied {
+        return Ok(());
+    }
+    // A log that has not grown may have been truncated and rewritten, so compare it again from the
+    // last applied entry, which cannot change.
+    let has_grown = position.last.map(|last| last.index) > checked.last.map(|last| last.index);
+    if !has_grown {
+        let last_applied = checked.applied.map_or(0, |applied| applied.index);
+        checked.next = checked.next.min(last_applied);
+    }
+    // Start one entry earlier, to learn the first new entry's predecessor.
+    let entries = store.entries(checked.next.saturating_sub(1));
+    let mut previous = None;
+    for (at, payload) in &entries {
+        if at.index >= checked.next {
+            model.check_logged(id, previous, at, payload)?;
+        }
+        previous = Some(at);
+    }
+    checked.last = position.last;
+    checked.next = position.last.map_or(0, |last| last.index + 1);
+    Ok(())
+}
+
+/// Checks that a replica's state equals the model's at `applied`. Returns lines for the trace.
+fn check_state(
+    id: u64,
+    store: &Store,
+    applied: LogId,
     model: &mut Model,
 ) -> Result<Vec<String>, String> {
     let mut lines = Vec::new();
-    let position = store.log_position();
-    if position.last != checked.last || position.applied != checked.applied {
-        // A log that has not grown may have been truncated and rewritten, so compare it again from
-        // the last applied entry, which cannot change.
-        if position.last.map(|last| last.index) <= checked.last.map(|last| last.index) {
-            checked.next = checked
-                .next
-                .min(checked.applied.map_or(0, |applied| applied.index));
-        }
-        let entries = store.entries(checked.next.saturating_sub(1));
-        let mut previous = None;
-        for (at, payload) in &entries {
-            if at.index >= checked.next {
-                model.check_logged(id, previous, at, payload)?;
+    // If this replica is the first to apply some entries, the model applies them too.
+    if model.next_index() <= applied.index {
+        for (at, payload) in store.entries(model.next_index()) {
+            if at.index > applied.index {
+                break;
             }
-            previous = Some(at);
+            model.apply(&at, &payload)?;
+            lines.push(format!("{id} applies {at} first: {}", describe(&payload)));
         }
-        checked.last = position.last;
-        checked.next = position.last.map_or(0, |last| last.index + 1);
     }
-    if let Some(applied) = position.applied
-        && position.applied != checked.applied
-    {
-        if model.next_index() <= applied.index {
-            for (at, payload) in store.entries(model.next_index()) {
-                if at.index > applied.index {
-                    break;
-                }
-                model.apply(&at, &payload)?;
-                lines.push(format!("{id} applies {at} first: {}", describe(&payload)));
-            }
-        }
-        let snapshot = store.snapshot();
-        let digest = snapshot
-            .list(&caravel_api::KeyRange::all())
-            .map(|entry| object_digest(&entry.key, entry.revision.0, &entry.json))
-            .fold(0_u64, u64::wrapping_add);
-        let Revision(revision) = snapshot.revision();
-        model.check_state(id, &applied, revision, digest)?;
-        // The level is the version of the log entry formats. The model knows only its latest value.
-        if position.applied.map(|id| id.index + 1) == Some(model.next_index())
-            && store.level() != model.level()
-        {
-            return Err(format!(
-                "node {id} is at level {} after {applied}; it should be at {}",
-                store.level(),
-                model.level()
-            ));
-        }
-        checked.applied = Some(applied);
-    }
-    if let Some(epoch) = *store.leadership().borrow()
-        && model.record_leader((epoch.term, epoch.node), boot_id)?
-    {
-        lines.push(format!("{id} leads in term {}", epoch.term));
+    let snapshot = store.snapshot();
+    let digest = snapshot
+        .list(&caravel_api::KeyRange::all())
+        .map(|entry| object_digest(&entry.key, entry.revision.0, &entry.json))
+        .fold(0_u64, u64::wrapping_add);
+    let Revision(revision) = snapshot.revision();
+    model.check_state(id, &applied, revision, digest)?;
+    // The level is the version of the log entry formats. The model knows only its latest value.
+    let is_at_latest_entry = applied.index + 1 == model.next_index();
+    if is_at_latest_entry && store.level() != model.level() {
+        let (actual, expected) = (store.level(), model.level());
+        return Err(format!(
+            "node {id} is at level {actual} after {applied}; it should be at {expected}"
+        ));
     }
     Ok(lines)
 }

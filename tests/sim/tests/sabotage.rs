@@ -5,18 +5,6 @@
 
 use std::process::Command;
 
-/// The name of each bug, and a part of the message with which the simulation must fail.
-const SABOTAGES: [(&str, &str); 8] = [
-    ("skip-flush", "its log lacks entry"),
-    ("early-vote", "granted"),
-    ("stale-read", "a consistent read"),
-    ("drop-event", "watch contract"),
-    ("forward-loop", "a controller's write"),
-    ("trust-disk", "state machine safety"),
-    ("pin-log", "log retention: server"),
-    ("trim-under-snapshot", "does not catch up"),
-];
-
 /// Each bug must be detected within this many seeds.
 const SEEDS: &str = "12";
 
@@ -33,8 +21,8 @@ fn simulate(sabotage: &str, seeds: &str) -> (bool, String) {
     (stdout.contains(", 0 broken;"), stdout)
 }
 
-fn assert_detected(index: usize) {
-    let (sabotage, expected) = SABOTAGES[index];
+/// Asserts that the bug `sabotage` fails the simulation with a message that contains `expected`.
+fn assert_detected(sabotage: &str, expected: &str) {
     let (passed, stdout) = simulate(sabotage, SEEDS);
     assert!(!passed, "{sabotage} was not detected:\n{stdout}");
     assert!(stdout.contains(expected), "{sabotage}: {stdout}");
@@ -42,42 +30,42 @@ fn assert_detected(index: usize) {
 
 #[test]
 fn a_skipped_flush_is_detected() {
-    assert_detected(0);
+    assert_detected("skip-flush", "its log lacks entry");
 }
 
 #[test]
 fn a_vote_granted_before_it_is_stored_is_detected() {
-    assert_detected(1);
+    assert_detected("early-vote", "granted");
 }
 
 #[test]
 fn a_stale_read_from_a_deposed_leader_is_detected() {
-    assert_detected(2);
+    assert_detected("stale-read", "a consistent read");
 }
 
 #[test]
 fn a_dropped_watch_event_is_detected() {
-    assert_detected(3);
+    assert_detected("drop-event", "watch contract");
 }
 
 #[test]
 fn a_controllers_write_forwarded_to_a_new_leader_is_detected() {
-    assert_detected(4);
+    assert_detected("forward-loop", "a controller's write");
 }
 
 #[test]
 fn a_vote_based_on_a_rolled_back_log_is_detected() {
-    assert_detected(5);
+    assert_detected("trust-disk", "state machine safety");
 }
 
 #[test]
 fn a_log_that_grows_without_bound_for_a_slow_follower_is_detected() {
-    assert_detected(6);
+    assert_detected("pin-log", "log retention: server");
 }
 
 #[test]
 fn a_log_trimmed_while_a_follower_catches_up_is_detected() {
-    assert_detected(7);
+    assert_detected("trim-under-snapshot", "does not catch up");
 }
 
 #[test]

@@ -105,9 +105,9 @@ impl Network {
 
     fn delay(&mut self) -> Duration {
         let micros = self.rng.random_range(100..2_000);
-        let late = self.rng.random_range(0..1000) < self.link_quality.delayed;
+        let is_delayed = self.rng.random_range(0..1000) < self.link_quality.delayed;
         let longest = self.link_quality.late.as_micros() as u64;
-        let more = if late {
+        let more = if is_delayed {
             self.rng.random_range(0..=longest)
         } else {
             0
@@ -122,10 +122,15 @@ impl Network {
             return Instant::now();
         };
         // The second retransmission waits twice as long as the first.
-        let losses = [1, 2]
-            .into_iter()
-            .take_while(|_| self.rng.random_bool(LOSS));
-        let retransmissions = (round_trip + RETRANSMIT) * losses.sum::<u32>();
+        let first_wait = round_trip + RETRANSMIT;
+        let mut retransmissions = Duration::ZERO;
+        for wait in [first_wait, first_wait * 2] {
+            let is_lost = self.rng.random_bool(LOSS);
+            if !is_lost {
+                break;
+            }
+            retransmissions += wait;
+        }
         Instant::now() + round_trip.mul_f64(self.rng.random_range(0.4..0.6)) + retransmissions
     }
 
@@ -135,6 +140,7 @@ impl Network {
         }
         let delay = self.delay();
         let doubled = self.rng.random_range(0..1000) < self.link_quality.doubled;
+        // The factor lets a duplicate arrive well after later messages.
         let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
         Delivery::After(delay, second)
     }

@@ -43,6 +43,7 @@ pub(super) async fn check(
     world.network().link_quality.lost = 0;
     // Send AppendEntries messages as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
+    // Five voters are twice as likely as three or four.
     let wanted: usize = random.random_range(3..=6).min(5);
     for id in (next_id..).take(wanted.saturating_sub(voters(world)?.len())) {
         // Add a voter, and remove none.
@@ -51,6 +52,7 @@ pub(super) async fn check(
     write_and_replicate(world, write_counter).await;
     let mut voters = voters(world)?;
 
+    // First check: under the highest supported latency, every voter serves requests.
     add_latency(world, random, MAX_ROUND_TRIP);
     let elections = world.totals().elections;
     for &id in &voters {
@@ -72,8 +74,10 @@ pub(super) async fn check(
         "high latency causes elections"
     );
 
+    // Second check: a leadership transfer interrupts no server.
     check_transfer(world).await?;
 
+    // Third check: a random majority serves, whatever happens to the other links and machines.
     for _ in 0..PARTITIONS {
         voters.shuffle(random);
         let majority = &voters[..=voters.len() / 2];
@@ -165,6 +169,8 @@ async fn progresses(world: &World, majority: &[u64], write_counter: &mut u32) ->
         } else {
             PROGRESS_TIMEOUT * 2
         };
+    // Try one server until it has served `STREAK` times in a row. After a failure, start again with
+    // the next server. A streak that has begun may run past the deadline.
     let (mut failures, mut streak) = (0, 0);
     while streak < STREAK && (streak > 0 || Instant::now() < deadline) {
         sleep(PAUSE).await;
@@ -183,10 +189,10 @@ async fn serves(world: &World, id: u64, write_counter: &mut u32) -> bool {
         return false;
     };
     *write_counter += 1;
-    let serves = store.fresh_snapshot().await.is_ok()
+    let has_served = store.fresh_snapshot().await.is_ok()
         && load::write_markers(world, &store, *write_counter)
             .await
             .is_some();
-    world.trace(format_args!("{id} serves: {serves}"));
-    serves
+    world.trace(format_args!("{id} serves: {has_served}"));
+    has_served
 }

@@ -25,13 +25,24 @@ use crate::world::World;
 
 /// Rolls back a voter's disk, so that this voter, the *victim*, forgets writes that only a bare
 /// majority has. The victim and the lagging minority then form a majority without those writes, but
-/// must not elect a leader. The simulation's usual checks would notice the lost writes.
+/// must not elect a leader. The simulation's usual checks would notice the lost writes. With the
+/// voters V (the victim), L (lagging) and U (up to date):
+///
+/// ```text
+/// V's disk is copied, and L is cut off
+/// V and U commit some writes
+/// V restarts from the copy, and reaches only L   V and L must not elect a leader
+/// V reaches U again
+/// U crashes, in half of the runs                 the writes must still not be lost
+/// ```
+///
+/// Returns `None` if the scenario could not be completed, which is not a failure.
 pub(super) async fn roll_back(
     world: &World,
     random: &mut StdRng,
     write_counter: &mut u32,
 ) -> Option<()> {
-    let mut voters = world.leader()?.1.status().voters;
+    let mut voters = world.leader().map(|(_, store)| store.status().voters)?;
     if voters.len() < 2 {
         return None;
     }
@@ -96,6 +107,7 @@ pub(super) async fn reset(world: &World, write_counter: &mut u32) -> anyhow::Res
 
     let old = world.disk(survivor).context("the survivor has no disk")?;
     let disk = Disk::new();
+    // The reset gives the cluster a new ID, so the configuration must not require the old one.
     let of_any_cluster = |id| StoreConfig {
         cluster: None,
         ..config(id)
@@ -121,6 +133,7 @@ pub(super) async fn reset(world: &World, write_counter: &mut u32) -> anyhow::Res
         first.generation() > leader.generation(),
         "the generation is the old one"
     );
+    // A new server joins the reset cluster. Both servers must then have the old objects.
     let second = open(2, &Disk::new()).await?;
     first.members().add(2, "server-2").await?;
     first

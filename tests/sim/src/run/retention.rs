@@ -28,6 +28,8 @@ const WRITE_EVERY: Duration = Duration::from_millis(400);
 /// The bytes per second of the link over which a follower catches up. A snapshot takes about 7 s at
 /// this rate, during which the load writes twice the log's size limit.
 const AMPLE_RATE: u64 = 20_000;
+/// The bytes per second of a link that makes a follower fall behind.
+const INSUFFICIENT_RATE: u64 = 2_000;
 /// How long the follower may take to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -46,14 +48,20 @@ pub(super) async fn slow_link(world: World, id: u64, rate: u64, lasts: Duration)
     world.network().slow.remove(&id);
 }
 
+/// The state of a server at one second.
+struct Sample {
+    applied_index: u64,
+    /// The total size of the objects.
+    object_bytes: u64,
+}
+
 /// Checks every second that no server keeps more bytes of old log entries than the documented
 /// bound. An entry is old if the server applied it at least [`GRACE_SECONDS`] ago.
 pub(super) async fn check_log_bounds(world: World) {
     let limit = config(0).limits.log_bytes;
     // The key is a server and its boot ID. The value has one sample for each recent second in which
-    // the server's disk was healthy. A sample is the applied index and the total size of the
-    // objects.
-    let mut recent: BTreeMap<(u64, u64), VecDeque<(u64, u64)>> = BTreeMap::new();
+    // the server's disk was healthy.
+    let mut recent: BTreeMap<(u64, u64), VecDeque<Sample>> = BTreeMap::new();
     loop {
         sleep(Duration::from_secs(1)).await;
         for id in world.running() {
@@ -62,20 +70,31 @@ pub(super) async fn check_log_bounds(world: World) {
             };
             let samples = recent.entry((id, boot_id)).or_default();
             let health = *world.disk_health(id).lock();
+            // A server with an unhealthy disk need not trim its log, so its grace period restarts.
             if health.slow > 0 || health.hung_until > Some(Instant::now()) {
                 samples.clear();
             }
-            let old_index = samples.front().map_or(0, |(index, _)| *index);
-            let (old_log_bytes, objects) = store.log_and_object_bytes(old_index);
-            samples.push_back((
-                store.log_position().applied.map_or(0, |id| id.index),
-                objects,
-            ));
+            // The oldest sample says which entries are old.
+            let old_index = samples.front().map_or(0, |oldest| oldest.applied_index);
+            let (old_log_bytes, object_bytes) = store.log_and_object_bytes(old_index);
+            let applied_index = store
+                .log_position()
+                .applied
+                .map_or(0, |log_id| log_id.index);
+            samples.push_back(Sample {
+                applied_index,
+                object_bytes,
+            });
             if samples.len() > GRACE_SECONDS {
-                let objects = samples.iter().map(|(_, bytes)| *bytes).fold(0, u64::max);
-                if old_log_bytes > limit + objects.max(limit / 8) {
+                // The bound is the limit, plus the largest recent size of all objects or an eighth
+                // of the limit, whichever is more.
+                let peak_bytes = samples
+                    .iter()
+                    .map(|sample| sample.object_bytes)
+                    .fold(0, u64::max);
+                if old_log_bytes > limit + peak_bytes.max(limit / 8) {
                     world.fail(format!(
-                        "log retention: server {id} keeps {old_log_bytes} bytes of log for {objects} of objects"
+                        "log retention: server {id} keeps {old_log_bytes} bytes of log for {peak_bytes} of objects"
                     ));
                 }
                 samples.pop_front();
@@ -95,61 +114,68 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
         return Ok(());
     };
     // Send appends as streams, as real servers do.
-    let streams = std::mem::replace(&mut world.network().streams, true);
+    let old_streams = std::mem::replace(&mut world.network().streams, true);
     // Turn off random message loss.
     world.network().link_quality.lost = 0;
-    let mut load = Load {
+    let mut writer = Writer {
         world,
         store,
         writes: 0,
     };
+    // While the load writes quickly, the follower has a hung disk, has a slow link, or is
+    // partitioned.
     let lasts = Duration::from_secs(15);
     let fault = random.random_range(0..3);
     world.trace(format_args!("fault: {sick} falls behind (variant {fault})"));
     let falls_behind = async {
         match fault {
             0 => hang_disk(world.clone(), sick, lasts).await,
-            1 => slow_link(world.clone(), sick, 2_000, lasts).await,
+            1 => slow_link(world.clone(), sick, INSUFFICIENT_RATE, lasts).await,
             _ => partition(world, &[sick], &world.all()),
         }
     };
     let writes = async {
         for _ in 0..3 * OBJECTS {
-            load.write(WRITE_EVERY / 8).await;
+            writer.write(WRITE_EVERY / 8).await;
         }
     };
     tokio::join!(biased; falls_behind, writes);
+    // Now the follower must catch up, over a link that is slow but faster than the load.
     world.network().heal();
     world.network().slow.insert(sick, AMPLE_RATE);
 
     let (follower, _) = world.store(sick).context("the follower has stopped")?;
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let elections = world.totals().elections;
-    // `revision` is that of the latest write, or `u64::MAX` if that write failed. An election ends
-    // the check, because the load would still write through the old leader.
-    let mut revision = u64::MAX;
-    while follower.snapshot().revision().0 < revision && world.totals().elections == elections {
+    // A failed write has no revision that the follower could reach.
+    let has_reached = |revision: Option<u64>| {
+        revision.is_some_and(|revision| follower.snapshot().revision().0 >= revision)
+    };
+    let mut last_written = None;
+    // An election ends the check, because the load would still write through the old leader.
+    while !has_reached(last_written) && world.totals().elections == elections {
         ensure!(Instant::now() < deadline, "server {sick} does not catch up");
-        revision = load.write(WRITE_EVERY).await.unwrap_or(u64::MAX);
+        last_written = writer.write(WRITE_EVERY).await;
     }
-    let has_caught_up = follower.snapshot().revision().0 >= revision;
+    let has_caught_up = has_reached(last_written);
     world.count(|totals| totals.catch_ups += u64::from(has_caught_up));
     world.network().slow.clear();
-    world.network().streams = streams;
+    world.network().streams = old_streams;
     // Shrink the objects again, so that the rest of the run is fast.
     for number in 0..OBJECTS {
-        load.put(number, 0).await;
+        writer.put(number, 0).await;
     }
     Ok(())
 }
 
-struct Load<'a> {
+/// Generates the load.
+struct Writer<'a> {
     world: &'a World,
     store: Store,
     writes: u64,
 }
 
-impl Load<'_> {
+impl Writer<'_> {
     async fn put(&mut self, number: u64, bytes: usize) -> Option<u64> {
         self.writes += 1;
         let (name, value) = (format!("large-{number}"), format!("large-{}", self.writes));
