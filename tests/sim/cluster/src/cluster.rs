@@ -29,6 +29,8 @@ use crate::workload::client::Client;
 use crate::{node, server};
 use world::{Exit, World};
 
+const NO_SKEW: i64 = 0;
+
 pub struct Cluster {
     pub world: World,
     /// Checks the invariants after each committed write.
@@ -47,7 +49,7 @@ impl Cluster {
     /// Boots all hosts. The nodes keep their files in `directory`. If `print` is set, the
     /// simulation's trace is printed.
     pub fn new(setup: Setup, directory: &Path, print: bool) -> Self {
-        set_clocks(Duration::ZERO, 0);
+        set_clocks(Duration::ZERO, NO_SKEW);
         let mut cluster = Self {
             world: World::default(),
             observer: Observer::new(directory, print),
@@ -89,6 +91,7 @@ impl Cluster {
                 server::run(world.clone(), number, disk, self.setup).boxed()
             }
             HostId::Node(number) => {
+                // If only the daemon was killed, the machine keeps its containers and mounts.
                 if !self.hosts.contains_key(&id) {
                     world
                         .lock()
@@ -98,6 +101,7 @@ impl Cluster {
                 }
                 node::run(world.clone(), number, self.setup).boxed()
             }
+            // The administrator's machine has no daemon.
             HostId::User => std::future::pending().boxed(),
         };
         let _entered = self.hosts.entry(id).or_insert_with(Host::boot).enter();
@@ -140,6 +144,7 @@ impl Cluster {
         self.hosts.insert(id, Host::boot());
     }
 
+    /// Drops a host's tasks, and removes its daemon from the shared state.
     fn remove(&mut self, id: HostId) {
         if let Some(host) = self.hosts.remove(&id) {
             host.kill();
@@ -164,10 +169,16 @@ impl Cluster {
         tokio::spawn(task(client));
     }
 
+    /// Runs the event loop for `duration` of simulated time. Each iteration handles one instant:
+    ///
+    /// 1. If a *tick* is due, it does the periodic work outside the hosts, such as checking the
+    ///    invariants.
+    /// 2. It delivers the messages that have arrived.
+    /// 3. It runs the hosts that have work.
+    /// 4. It advances the clock to the next timer, tick or message.
     pub fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
         let end = now() + duration;
         while now() < end {
-            // A tick is the periodic work outside the hosts, such as checking the invariants.
             if self.next_tick <= now() {
                 self.next_tick += tick::PERIOD;
                 self.tick()?;
@@ -176,7 +187,7 @@ impl Cluster {
             let timer = self.run_due_hosts()?.min(end).min(self.next_tick);
             let arrival = self.world.lock().network.next_arrival();
             let next = arrival.map_or(timer, |arrival| arrival.min(timer));
-            set_clocks(next.max(now()), 0);
+            set_clocks(next.max(now()), NO_SKEW);
         }
         Ok(())
     }
@@ -197,8 +208,8 @@ impl Cluster {
         let now = now();
         let mut next = Duration::MAX;
         for (id, host) in &mut self.hosts {
-            // This loop runs at every simulated instant, and most hosts are waiting for a timer. So
-            // lock the world, to look up whether a host is paused, only if that host is due.
+            // A paused host is not due until its pause ends. That lookup locks the world, and this
+            // loop runs at every simulated instant, so it is done only for a host that has work.
             let mut due = host.due();
             if due <= now {
                 due = *self.world.lock().paused_until.get(id).unwrap_or(&due);

@@ -69,17 +69,27 @@ impl Host {
     }
 
     /// Runs the host's tasks until all of them are waiting. No simulated time passes meanwhile.
+    ///
+    /// When Tokio runs out of tasks, it calls `epoll_wait` with the time until its next timer. The
+    /// replacement in `system` records that time, and wakes the future below instead of sleeping.
     pub fn run(&mut self) {
         let _entered = self.context.enter();
         let mut yields = 0;
-        let wait = self.runtime.block_on(poll_fn(|context| {
+        let wait = self.runtime.block_on(poll_fn(|task| {
             yields += 1;
             assert!(yields < MAX_YIELDS, "a task is in a busy loop");
-            // Once Tokio wants to sleep and no blocking work is queued, the host is idle. `wait` is
-            // the time until its next timer.
-            match system::take_wait(context.waker()) {
-                Some(wait) if !wait.is_zero() && !self.blocking.run() => Poll::Ready(wait),
-                _ => Poll::Pending,
+            let Some(wait) = system::take_wait(task.waker()) else {
+                return Poll::Pending;
+            };
+            if wait.is_zero() {
+                return Poll::Pending;
+            }
+            // Tokio wants to sleep, but queued blocking work may wake further tasks.
+            let ran_blocking_work = self.blocking.run();
+            if ran_blocking_work {
+                Poll::Pending
+            } else {
+                Poll::Ready(wait)
             }
         }));
         self.next_timer = system::now().saturating_add(wait);

@@ -74,11 +74,14 @@ fn main() -> anyhow::Result<ExitCode> {
         } => {
             let stories = (from..=u64::MAX)
                 .map(|seed| (format!("seed {seed}"), story::generate::story(seed)));
-            // Each story is played in a child process.
-            let has_time = |_: &_| {
+            // Each story is played in a child process, so only the children's CPU time counts.
+            let has_time_left = || {
                 cpu_seconds.is_none_or(|limit| host::system::cpu_of_children().as_secs() < limit)
             };
-            story::search::run(stories.take(count).take_while(has_time), &options)
+            story::search::run(
+                stories.take(count).take_while(|_| has_time_left()),
+                &options,
+            )
         }
         Cli::Files { files, options } => {
             let mut stories = Vec::new();
@@ -94,10 +97,15 @@ fn main() -> anyhow::Result<ExitCode> {
             true
         }
         Cli::Play { trace } => {
-            play_here(std::io::read_to_string(std::io::stdin())?.parse()?, trace)?
+            let text = std::io::read_to_string(std::io::stdin())?;
+            play_here(text.parse()?, trace)?
         }
     };
-    Ok(ExitCode::from(u8::from(!passed)))
+    Ok(if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Runs `story` in this process, and prints its outcome as JSON. Returns whether it passed.
@@ -110,13 +118,15 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
         tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new())?;
     }
     let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
-    let (directory, leftover) = (scratch.path().canonicalize()?, scratch.path().to_owned());
+    let directory = scratch.path().canonicalize()?;
+    // `process::exit` runs no destructors, so the panic hook removes the directory itself.
+    let remove_on_panic = scratch.path().to_owned();
     // A panic fails the run even if a daemon would catch it, unless the story has injected it.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str() != Some(story::INJECTED_MESSAGE) {
             print_panic(panic);
-            _ = std::fs::remove_dir_all(&leftover);
+            _ = std::fs::remove_dir_all(&remove_on_panic);
             std::process::exit(1);
         }
     }));

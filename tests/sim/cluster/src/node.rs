@@ -69,16 +69,16 @@ pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
 pub async fn call(
     world: World,
     from: HostId,
-    node: String,
+    node_name: String,
     request: Request<Bytes>,
 ) -> io::Result<Response<Bytes>> {
-    let id = node
+    let id = node_name
         .trim_start_matches("node-")
         .parse()
         .map_err(io::Error::other)?;
-    let on_node = world.clone();
+    let handler_world = world.clone();
     let handler = Box::pin(async move {
-        let api = on_node.lock().node_apis.get(&id).cloned()?;
+        let api = handler_world.lock().node_apis.get(&id).cloned()?;
         let caller = Caller {
             name: "kube-apiserver-kubelet-client".into(),
             groups: vec!["system:masters".into()],

@@ -242,10 +242,12 @@ impl WriteFault {
 
 impl fmt::Display for Story {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let setup = serde_json::to_string(&self.setup);
-        let mut lines = [setup]
-            .into_iter()
-            .chain(self.steps.iter().map(serde_json::to_string));
-        lines.try_for_each(|line| writeln!(out, "{}", line.or(Err(fmt::Error))?))
+        let setup = serde_json::to_string(&self.setup).map_err(|_| fmt::Error)?;
+        writeln!(out, "{setup}")?;
+        for step in &self.steps {
+            let line = serde_json::to_string(step).map_err(|_| fmt::Error)?;
+            writeln!(out, "{line}")?;
+        }
+        Ok(())
     }
 }

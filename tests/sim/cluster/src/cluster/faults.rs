@@ -36,7 +36,7 @@ impl Faults {
     #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
     pub fn begin(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<(), Violation> {
         // Returns the time at which a fault of this duration ends, and records it.
-        let mut after = |seconds| {
+        let mut ends_after = |seconds| {
             let end = now() + Duration::from_secs(seconds);
             self.end = self.end.max(end);
             end
@@ -45,9 +45,10 @@ impl Faults {
             Fault::Crash { host, seconds } => {
                 for id in victims(cluster, host) {
                     cluster.cut_power(id);
-                    self.reboots.insert(id, after(seconds));
+                    self.reboots.insert(id, ends_after(seconds));
                 }
             }
+            // The machine dies and its Node is deleted. `boot_due_hosts` lets it join again later.
             Fault::Replace { node } => {
                 let Some(object) = node_object(cluster, node) else {
                     return Ok(());
@@ -62,44 +63,50 @@ impl Faults {
                 self.reboots.remove(&HostId::Node(node));
                 self.replaced.insert(node, delete(cluster, object));
             }
+            // Only the daemon dies. A node's containers keep running.
             Fault::Kill { host, seconds } => {
                 for id in victims(cluster, host) {
                     cluster.kill_daemon(id);
-                    self.reboots.insert(id, after(seconds));
+                    self.reboots.insert(id, ends_after(seconds));
                 }
             }
-            Fault::Shutdown { node, seconds } => shut_down(cluster, node, after(seconds) - now()),
+            Fault::Shutdown { node, seconds } => {
+                let end = ends_after(seconds);
+                shut_down(cluster, node, end - now());
+            }
             Fault::Panic { host, component } => {
                 for id in victims(cluster, host) {
                     panics::inject(cluster, id, component)?;
                 }
             }
-            Fault::Exit { app } => affect_random_process(&cluster.world, &app, |_| Some(1)),
-            Fault::Hang { app } => affect_random_process(&cluster.world, &app, |process| {
-                // `setup` is the command of init containers. They have no liveness probe, so
-                // nothing would end their hang.
-                process.is_hung = process.program != "setup";
-                None
-            }),
+            Fault::Exit { app } => affect_random_process(&cluster.world, &app, exit_with_failure),
+            Fault::Hang { app } => affect_random_process(&cluster.world, &app, hang),
             // Half of all container starts fail or time out.
-            Fault::Starts { seconds } => cluster.world.lock().starts_fail_until = after(seconds),
+            Fault::Starts { seconds } => {
+                cluster.world.lock().starts_fail_until = ends_after(seconds)
+            }
+            // The container runtime hangs or fails.
             Fault::Runtime {
                 node,
                 hangs,
                 seconds,
             } => {
-                let fault = (hangs, after(seconds));
+                let fault = (hangs, ends_after(seconds));
                 cluster.world.lock().runtime_faults.insert(node, fault);
             }
             Fault::Pressure { node, seconds } => {
                 *cluster.world.lock().machines[&node]
                     .hardware
                     .short_of_memory_until
-                    .lock() = after(seconds);
+                    .lock() = ends_after(seconds);
             }
             Fault::Pause { host, seconds } => {
                 for id in victims(cluster, host) {
-                    cluster.world.lock().paused_until.insert(id, after(seconds));
+                    cluster
+                        .world
+                        .lock()
+                        .paused_until
+                        .insert(id, ends_after(seconds));
                 }
             }
             // A network partition. With `one_way`, only the host's incoming messages are lost.
@@ -111,9 +118,9 @@ impl Faults {
                 for id in victims(cluster, host) {
                     let network = &mut cluster.world.lock().network;
                     for other in cluster.all() {
-                        network.cut(other, id, after(seconds));
+                        network.cut(other, id, ends_after(seconds));
                         if !one_way {
-                            network.cut(id, other, after(seconds));
+                            network.cut(id, other, ends_after(seconds));
                         }
                     }
                 }
@@ -123,7 +130,7 @@ impl Faults {
                 for id in victims(cluster, host) {
                     if let HostId::Node(node) = id {
                         let mut state = cluster.world.lock();
-                        state.storage_lost_until.insert(node, after(seconds));
+                        state.storage_lost_until.insert(node, ends_after(seconds));
                         state.machines[&node].mounter.set_shares_reachable(false);
                     }
                 }
@@ -143,7 +150,7 @@ impl Faults {
                     .world
                     .lock()
                     .write_faults
-                    .push((writer, write_fault, after(seconds)));
+                    .push((writer, write_fault, ends_after(seconds)));
             }
         }
         Ok(())
@@ -175,35 +182,45 @@ impl Faults {
         Ok(())
     }
 
+    /// Boots the hosts whose downtime is over, and the replaced nodes whose Node and unfinished
+    /// pods have been removed.
     pub fn boot_due_hosts(&mut self, cluster: &mut Cluster) {
-        // A delayed registration request can recreate the Node of a dead machine, so delete that
-        // Node again.
-        for (node, deleted) in &mut self.replaced {
-            if let Some(object) =
-                node_object(cluster, *node).filter(|object| object.uid() != deleted)
-            {
-                *deleted = delete(cluster, object);
-            }
-        }
+        self.delete_recreated_nodes(cluster);
         let world = cluster.world.clone();
-        let is_gone = |node: &u64, _: &mut String| {
-            let (objects, name) = (&world.lock().objects, node::name(*node));
+        let is_gone = |node: &u64, _deleted_uid: &mut String| {
+            let objects = &world.lock().objects;
+            let name = node::name(*node);
             objects.get("Node", &name).is_none()
                 && objects
                     .list("Pod")
                     .all(|pod| pod.node() != name || pod.is_finished())
         };
-        let replaced = self
+        let ready_to_rejoin = self
             .replaced
             .extract_if(.., is_gone)
             .map(|(node, _)| HostId::Node(node));
-        let rebooted = self.reboots.extract_if(.., |_, at| *at <= now());
-        for id in rebooted.map(|(id, _)| id).chain(replaced) {
+        let due = self
+            .reboots
+            .extract_if(.., |_, at| *at <= now())
+            .map(|(id, _)| id);
+        for id in due.chain(ready_to_rejoin) {
             cluster
                 .observer
                 .trace
                 .line(now(), format_args!("{id:?} boots"));
             cluster.boot(id);
+        }
+    }
+
+    /// A delayed registration request can recreate the Node of a dead machine. This deletes such
+    /// Nodes again.
+    fn delete_recreated_nodes(&mut self, cluster: &mut Cluster) {
+        for (node, deleted_uid) in &mut self.replaced {
+            if let Some(object) =
+                node_object(cluster, *node).filter(|object| object.uid() != deleted_uid)
+            {
+                *deleted_uid = delete(cluster, object);
+            }
         }
     }
 }
@@ -228,11 +245,23 @@ fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
     let Some(drain) = world.lock().drains.remove(&node) else {
         return;
     };
+    // While this guard lives, tasks are spawned on the node's host.
     let _entered = cluster.hosts.get_mut(&id).map(Host::enter);
     tokio::spawn(async move {
         drain.run().await;
         world.lock().exits.push((id, Exit::PowerOff(downtime)));
     });
+}
+
+fn exit_with_failure(_: &mut Process) -> Option<i32> {
+    Some(1)
+}
+
+/// Makes the process hang, unless it is `setup`, the command of init containers. They have no
+/// liveness probe, so nothing would end their hang.
+fn hang(process: &mut Process) -> Option<i32> {
+    process.is_hung = process.program != "setup";
+    None
 }
 
 /// Applies `fault` to a random process of the application. If `fault` returns a code, the process

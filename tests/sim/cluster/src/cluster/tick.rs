@@ -62,9 +62,7 @@ impl Cluster {
         let Some(host) = self.hosts.get_mut(&id).filter(|_| is_due) else {
             return Ok(());
         };
-        // List all running containers. After the enforcer has run, the list is reduced to those
-        // that it stopped.
-        let mut stopped = Vec::from_iter(
+        let running_before = Vec::from_iter(
             (self.world.lock().processes.running.iter())
                 .map(|(container, process)| (container.clone(), process.pod.clone())),
         );
@@ -72,8 +70,10 @@ impl Cluster {
         set_clock_of(&self.world, id);
         enforcer.enforce();
         let state = self.world.lock();
-        stopped.retain(|(container, _)| !state.processes.running.contains_key(container));
-        for (_, pod) in stopped {
+        for (container, pod) in running_before {
+            if state.processes.running.contains_key(&container) {
+                continue;
+            }
             let trace = &mut self.observer.trace;
             trace.line(now(), format_args!("node-{node} fences {pod}"));
             require(Invariant::Bystander, fencing::check_opted_in(&state, &pod))?;

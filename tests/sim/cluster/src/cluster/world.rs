@@ -98,9 +98,10 @@ impl State {
     /// half of the writes get it.
     pub fn injects(&self, writer: &str, fault: WriteFault) -> bool {
         let mut faults = self.write_faults.iter();
-        faults.any(|(name, active, until)| {
-            *active == fault && now() < *until && writer.contains(name)
-        }) && rand::random_ratio(1, 2)
+        let is_active = faults.any(|(name, listed, until)| {
+            *listed == fault && now() < *until && writer.contains(name)
+        });
+        is_active && rand::random_ratio(1, 2)
     }
 }
 

@@ -10,9 +10,17 @@ use std::time::Duration;
 /// A run begins at 2030-01-01T00:00:00Z.
 const START: i64 = 1_893_456_000;
 
+#[derive(Clone, Copy)]
+struct Clocks {
+    /// The simulated time since the start.
+    elapsed: Duration,
+    /// The seconds by which the wall clock is ahead.
+    skew_seconds: i64,
+}
+
 thread_local! {
-    /// The simulated time since the start, and the seconds by which the wall clock is ahead.
-    static CLOCKS: Cell<Option<(Duration, i64)>> = const { Cell::new(None) };
+    /// A thread that has not called `set_clocks` uses the real clocks.
+    static CLOCKS: Cell<Option<Clocks>> = const { Cell::new(None) };
     /// The waker that the next `epoll_wait` wakes.
     static ON_WAIT: Cell<Option<Waker>> = const { Cell::new(None) };
     /// The timeout of the last `epoll_wait`.
@@ -20,7 +28,10 @@ thread_local! {
 }
 
 pub fn set_clocks(elapsed: Duration, skew_seconds: i64) {
-    CLOCKS.set(Some((elapsed, skew_seconds)));
+    CLOCKS.set(Some(Clocks {
+        elapsed,
+        skew_seconds,
+    }));
 }
 
 /// Makes the kernel kill the process after this much real time. A timeout in simulated time would
@@ -43,7 +54,7 @@ pub fn cpu_of_children() -> Duration {
 
 /// The simulated time since the start of the run, without any clock skew.
 pub fn now() -> Duration {
-    CLOCKS.get().map_or(Duration::ZERO, |(elapsed, _)| elapsed)
+    CLOCKS.get().map_or(Duration::ZERO, |clocks| clocks.elapsed)
 }
 
 /// Returns how long Tokio wanted to sleep, if Tokio has called `epoll_wait` since the last call of
@@ -56,13 +67,18 @@ pub fn take_wait(waker: &Waker) -> Option<Duration> {
 // SAFETY: it has the signature of the C library's function, which it replaces.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
-    let (elapsed, offset) = match (CLOCKS.get(), clock) {
-        (Some((elapsed, skew)), libc::CLOCK_REALTIME) => (elapsed, START + skew),
-        (Some((elapsed, _)), _) => (elapsed, 0),
+    let Some(Clocks {
+        elapsed,
+        skew_seconds,
+    }) = CLOCKS.get()
+    else {
         // SAFETY: the arguments are the caller's, for the same call.
-        (None, _) => {
-            return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int;
-        }
+        return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int;
+    };
+    let offset = if clock == libc::CLOCK_REALTIME {
+        START + skew_seconds
+    } else {
+        0
     };
     let simulated = libc::timespec {
         tv_sec: offset + elapsed.as_secs().cast_signed(),
@@ -78,6 +94,7 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
 // SAFETY: it has the signature of the C library's function, which it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn epoll_wait(_: c_int, _: *mut libc::epoll_event, _: c_int, timeout: c_int) -> c_int {
+    // A negative timeout means that there is no timer.
     let wait = u64::try_from(timeout).map_or(Duration::MAX, Duration::from_millis);
     WAIT.set(Some(wait));
     if let Some(waker) = ON_WAIT.take() {

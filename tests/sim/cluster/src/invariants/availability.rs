@@ -2,11 +2,15 @@
 //! strategy or its PodDisruptionBudget allows.
 //!
 //! A controller may act on a state that has just changed, so a strict check would fail on correct
-//! behavior. An application is *at rest* when its statuses are current and it has not changed for
-//! [`REST`]. The required number of ready pods is the lowest minimum that has applied since the
-//! application was last at rest. The check also *excuses* the pods that were already missing at
-//! that time, or have since been lost to other causes. A pod is *serving* if it is ready and
-//! neither terminating nor finished.
+//! behavior. When the rollout or drain deletes a ready pod, the check is therefore:
+//!
+//! ```text
+//! ready + excused >= minimum
+//! ```
+//!
+//! - `minimum` is the lowest minimum that has applied since the application was last *at rest*,
+//!   which means that its statuses were current and it had not changed for [`REST`].
+//! - `excused` counts the pods that were missing then, or have since been lost to other causes.
 //!
 //! For example, take a minimum of 3 with 4 ready pods. If one pod crashes just as the rollout
 //! deletes another, 2 pods are ready and 1 is excused, so the check passes.
@@ -44,12 +48,21 @@ struct Allowance {
 #[derive(Default)]
 struct AppState {
     allowance: Allowance,
-    /// The time at which the application will be at rest unless it changes first, and the allowance
-    /// that will then replace `allowance`.
-    at_rest: Option<(Duration, Allowance)>,
+    /// This is `None` while the application's statuses are not current.
+    next_rest: Option<NextRest>,
+}
+
+/// The time at which an application will be at rest unless it changes first, and its allowance from
+/// then on.
+#[derive(Clone, Copy)]
+struct NextRest {
+    at: Duration,
+    allowance: Allowance,
 }
 
 impl Availability {
+    /// Updates the allowance of the application that `change` belongs to. If `disruption` has just
+    /// deleted a ready pod, also checks that enough pods remain.
     pub fn check(
         &mut self,
         disruption: Disruption,
@@ -60,36 +73,34 @@ impl Availability {
         // An application comes to rest only at a write of a Lease. That write shows that the
         // cluster has a quorum, without which the controllers could not have caught up.
         if change.object.kind() == "Lease" {
-            for app_state in self.0.values_mut() {
-                if let Some((_, allowance)) =
-                    app_state.at_rest.take_if(|(rest_at, _)| *rest_at <= now())
-                {
-                    app_state.allowance = allowance;
-                }
-            }
+            self.renew_allowances_at_rest();
         }
         // `app` is the object's label of that name. Objects without it belong to no application.
         if app.is_empty() {
             return Ok(());
         }
         let app_state = self.0.entry(app.to_owned()).or_default();
-        let (ready, minimum) = (ready(objects, app), disruption.minimum(objects, app));
+        let ready = count_ready(objects, app);
+        let minimum = disruption.minimum(objects, app);
+        // Each write to one of the application's objects restarts the wait for rest.
         let excused = (minimum - ready).max(0);
-        app_state.at_rest = statuses_are_current(objects, app)
-            .then(|| (now() + REST, Allowance { minimum, excused }));
+        app_state.next_rest = statuses_are_current(objects, app).then(|| NextRest {
+            at: now() + REST,
+            allowance: Allowance { minimum, excused },
+        });
         let allowance = &mut app_state.allowance;
         allowance.minimum = allowance.minimum.min(minimum);
-
-        // The rest applies only to a change by which a pod stops serving.
-        let pod = &change.object;
-        let was_serving = change.before.as_ref().is_some_and(Object::is_serving);
-        if !was_serving || (pod.is_serving() && !change.is_deletion) {
+        if !stops_serving(change) {
             return Ok(());
         }
-        if !pod.is_terminating() || !disruption.has_deleted(state, pod) {
+        let pod = &change.object;
+        let is_disrupted = pod.is_terminating() && disruption.has_deleted(state, pod);
+        if !is_disrupted {
+            // The pod was lost to another cause, such as a crash.
             allowance.excused += 1;
             return Ok(());
         }
+        // A scale-down need not keep the minimum, so all pods that are missing now are excused.
         if matches!(disruption, Disruption::Rollout) && is_scaled_away(objects, pod) {
             allowance.excused = allowance.excused.max(allowance.minimum - ready);
         }
@@ -101,9 +112,28 @@ impl Availability {
         );
         Ok(())
     }
+
+    fn renew_allowances_at_rest(&mut self) {
+        for app_state in self.0.values_mut() {
+            if let Some(rest) = app_state.next_rest
+                && rest.at <= now()
+            {
+                app_state.allowance = rest.allowance;
+                app_state.next_rest = None;
+            }
+        }
+    }
+}
+
+/// Whether a pod stops *serving*, which means being ready and neither terminating nor finished.
+fn stops_serving(change: &Change) -> bool {
+    let was_serving = change.before.as_ref().is_some_and(Object::is_serving);
+    let is_still_serving = change.object.is_serving() && !change.is_deletion;
+    was_serving && !is_still_serving
 }
 
 impl Disruption {
+    /// The number of ready pods that this disruption must leave to `app`, by the current spec.
     fn minimum(self, objects: &Objects, app: &str) -> i64 {
         let kinds: &[&str] = match self {
             Self::Rollout => &["Deployment", "StatefulSet", "DaemonSet"],
@@ -125,6 +155,7 @@ impl Disruption {
                     .filter(|node| node["spec"]["taints"][0].is_null());
                 count(untainted) - unavailable("updateStrategy")
             }
+            // The object is a PodDisruptionBudget.
             _ => number(&spec["minAvailable"]),
         }
     }
@@ -144,12 +175,12 @@ impl Disruption {
 
 /// Counts an application's ready pods. A DaemonSet counts at most once per node, because a surge
 /// pod on one node does not make up for a missing pod on another.
-fn ready(objects: &Objects, app: &str) -> i64 {
-    let key = match objects.get("DaemonSet", app) {
+fn count_ready(objects: &Objects, app: &str) -> i64 {
+    let counted_by = match objects.get("DaemonSet", app) {
         Some(_) => Object::node,
         None => Object::name,
     };
-    let distinct: BTreeSet<_> = objects.serving(app).map(key).collect();
+    let distinct: BTreeSet<_> = objects.serving(app).map(counted_by).collect();
     count(distinct.iter())
 }
 

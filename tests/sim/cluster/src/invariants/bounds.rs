@@ -8,34 +8,49 @@ use anyhow::ensure;
 
 use crate::invariants::objects::{Change, Object, Objects, count, number, text};
 
-/// For each Deployment's UID, the highest `spec.replicas` since the controller last caught up with
-/// the Deployment's generation. The controller may still be acting on that older, higher value.
+/// Checks the bounds of Deployments and Jobs.
 #[derive(Default)]
-pub struct Surge(BTreeMap<String, i64>);
+pub struct Surge {
+    /// For each Deployment's UID, the highest `spec.replicas` since the controller last caught up
+    /// with the Deployment's generation. The controller may still be acting on that value.
+    highest_replicas: BTreeMap<String, i64>,
+}
 
 impl Surge {
     pub fn check(&mut self, objects: &Objects, change: &Change) -> anyhow::Result<()> {
         let object = &change.object;
         let replicas = |object: &Object| number(&object["spec"]["replicas"]);
         if object.kind() == "Deployment" {
-            let most = self.0.entry(object.uid().to_owned()).or_default();
+            let highest = self
+                .highest_replicas
+                .entry(object.uid().to_owned())
+                .or_default();
             let is_observed =
                 object["status"]["observedGeneration"] == object["metadata"]["generation"];
-            *most = replicas(object).max(if is_observed { 0 } else { *most });
+            if is_observed {
+                *highest = 0;
+            }
+            *highest = replicas(object).max(*highest);
         }
+        // The bound comes from the written object's owner. An owner that was recreated under the
+        // same name does not count.
         let reference = object.owner();
         let owner = objects.get(text(&reference["kind"]), text(&reference["name"]));
         let Some(owner) = owner.filter(|owner| reference["uid"] == owner.uid()) else {
             return Ok(());
         };
+        let is_scaled_up = || replicas(object) > change.before.as_ref().map_or(0, replicas);
         let (actual, limit) = match owner.kind() {
             // One of the Deployment's ReplicaSets was scaled up.
-            "Deployment" if replicas(object) > change.before.as_ref().map_or(0, replicas) => {
+            "Deployment" if is_scaled_up() => {
                 let sets = objects
                     .list("ReplicaSet")
                     .filter(|set| set.owner() == reference);
                 let surge = number(&owner["spec"]["strategy"]["rollingUpdate"]["maxSurge"]);
-                (sets.map(replicas).sum(), self.0[owner.uid()] + surge)
+                (
+                    sets.map(replicas).sum(),
+                    self.highest_replicas[owner.uid()] + surge,
+                )
             }
             // A pod of the Job was created.
             "Job" if change.before.is_none() => {
@@ -57,21 +72,24 @@ impl Surge {
     }
 }
 
-/// The ResourceQuota's pod limit that the API server must currently enforce. As in Kubernetes, a
-/// lower limit need not apply until the quota controller has copied it to the status.
+/// Checks the namespace's quota.
 #[derive(Default)]
-pub struct Quota(Option<i64>);
+pub struct Quota {
+    /// The pod limit that the API server must currently enforce. As in Kubernetes, a lower limit
+    /// need not apply until the quota controller has copied it to the status.
+    enforced: Option<i64>,
+}
 
 impl Quota {
     pub fn check(&mut self, objects: &Objects, change: &Change) -> anyhow::Result<()> {
         let object = &change.object;
-        match (object.kind(), &change.before, self.0) {
+        match (object.kind(), &change.before, self.enforced) {
             ("ResourceQuota", Some(before), _) => {
                 let limit = text(&object["spec"]["hard"]["pods"]).parse()?;
-                if before["status"]["hard"] != object["status"]["hard"]
-                    || self.0.is_some_and(|old| old < limit)
-                {
-                    self.0 = Some(limit);
+                let is_copied_to_status = before["status"]["hard"] != object["status"]["hard"];
+                let is_raised = self.enforced.is_some_and(|old| old < limit);
+                if is_copied_to_status || is_raised {
+                    self.enforced = Some(limit);
                 }
             }
             // A pod was created while a limit is in force.

@@ -1,5 +1,15 @@
 //! Checks that no eviction is early: a node is marked unreachable only after its grace period, and
 //! a pod is evicted for a taint only after its toleration has expired.
+//!
+//! The checks record the periods in which each node was silent or tainted. A controller's write can
+//! commit after its reason has ended, so a period that ended recently still counts:
+//!
+//! ```text
+//!  0 s   heartbeat
+//! 50 s   the controller decides that the node is unreachable
+//! 52 s   heartbeat
+//! 55 s   the controller's write commits; it is correct, as a silence of 52 s ended 3 s ago
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +21,7 @@ use crate::host::{HostId, system::now};
 use crate::invariants::objects::{Change, Object, items};
 use crate::workload::apps::TOLERATION_SECONDS;
 
+/// How long a node may be silent before it is marked unreachable.
 const GRACE: Duration = Duration::from_secs(50);
 /// A controller's write is still correct if its reason was true at most this long ago.
 const MAX_WRITE_DELAY: Duration = Duration::from_secs(15);
@@ -31,11 +42,18 @@ pub struct Evictions {
 struct Periods(Vec<(Duration, Option<Duration>)>);
 
 impl Periods {
-    fn set(&mut self, holds: bool) {
-        match self.0.last_mut() {
-            Some((_, end @ None)) => *end = (!holds).then(now),
-            _ if holds => self.0.push((now(), None)),
-            _ => {}
+    /// Opens a period now, unless one is open.
+    fn open(&mut self) {
+        let is_open = self.0.last().is_some_and(|(_, end)| end.is_none());
+        if !is_open {
+            self.0.push((now(), None));
+        }
+    }
+
+    /// Ends the open period now, if there is one.
+    fn close(&mut self) {
+        if let Some((_, end)) = self.0.last_mut() {
+            end.get_or_insert_with(now);
         }
     }
 
@@ -61,6 +79,7 @@ impl Evictions {
             self.skews.insert(*skew, now());
         }
         let (object, name) = (&change.object, change.object.name());
+        // Whether this write has made `test` true for the object.
         let became = |test: &dyn Fn(&Object) -> bool| {
             test(object) && !change.before.as_ref().is_some_and(test)
         };
@@ -69,18 +88,20 @@ impl Evictions {
             // `holderIdentity`. That write is not a heartbeat.
             "Lease" if object["spec"]["holderIdentity"].is_string() => {
                 let silent = self.silent.entry(name.to_owned()).or_default();
-                silent.set(false);
-                silent.set(true);
+                silent.close();
+                silent.open();
             }
             "Node" => {
                 // A Node's creation counts as a heartbeat, because it may never get a Lease.
-                self.silent.entry(name.to_owned()).or_default().set(true);
+                self.silent.entry(name.to_owned()).or_default().open();
                 let is_tainted =
                     items(&object["spec"]["taints"]).any(|taint| taint["effect"] == "NoExecute");
-                self.tainted
-                    .entry(name.to_owned())
-                    .or_default()
-                    .set(is_tainted);
+                let tainted = self.tainted.entry(name.to_owned()).or_default();
+                if is_tainted {
+                    tainted.open();
+                } else {
+                    tainted.close();
+                }
                 if became(&|node| node.condition("Ready")["status"] == "Unknown") {
                     let silent = self.silent[name].longest_recent();
                     ensure!(
@@ -100,14 +121,7 @@ impl Evictions {
                 // recorded, by the previous leader's clock (ADR 16). So the eviction may be early
                 // by the difference between the servers' clocks.
                 let tainted = self.tainted[object.node()].longest_recent();
-                let recent = self
-                    .skews
-                    .iter()
-                    .filter(|(_, at)| now() - **at <= tainted + MAX_WRITE_DELAY);
-                let (least, most) = recent.fold((0, 0), |(least, most), (&skew, _)| {
-                    (skew.min(least), skew.max(most))
-                });
-                let skew = least.abs_diff(most);
+                let skew = self.skew_spread(tainted + MAX_WRITE_DELAY);
                 ensure!(
                     tainted.as_secs() + skew >= TOLERATION_SECONDS,
                     "{name} is evicted from {} after a taint of {tainted:?}",
@@ -117,5 +131,18 @@ impl Evictions {
             _ => {}
         }
         Ok(())
+    }
+
+    /// The seconds between the slowest and the fastest clock in the last `window`. The true time
+    /// counts as a clock too. For example, the skews -3 and 25 give 28.
+    fn skew_spread(&self, window: Duration) -> u64 {
+        let (mut least, mut most) = (0_i64, 0_i64);
+        for (&skew, &last_seen) in &self.skews {
+            if now() - last_seen <= window {
+                least = least.min(skew);
+                most = most.max(skew);
+            }
+        }
+        least.abs_diff(most)
     }
 }

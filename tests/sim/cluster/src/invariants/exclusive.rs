@@ -30,34 +30,36 @@ pub fn check(objects: &Objects, changed: &Object) -> anyhow::Result<()> {
 fn holdings(object: &Object) -> Vec<String> {
     let spec = &object["spec"];
     let mut held = Vec::new();
+    let mut hold = |resource: &str, value: &serde_json::Value| {
+        // An unset field holds nothing, and neither does the `clusterIP` of a headless Service.
+        if !value.is_null() && *value != "None" {
+            held.push(format!("{resource} {value}"));
+        }
+    };
     match object.kind() {
         "Service" => {
-            held.push(("the address".to_owned(), &spec["clusterIP"]));
-            held.extend(
-                items(&spec["ports"]).map(|port| ("the node port".into(), &port["nodePort"])),
-            );
+            hold("the address", &spec["clusterIP"]);
+            for port in items(&spec["ports"]) {
+                hold("the node port", &port["nodePort"]);
+            }
         }
-        "Node" => held.push(("the pod range".into(), &spec["podCIDR"])),
-        "PersistentVolumeClaim" => held.push(("the volume".into(), &spec["volumeName"])),
-        "VolumeAttachment" => {
-            held.push(("the volume".into(), &spec["source"]["persistentVolumeName"]))
-        }
+        "Node" => hold("the pod range", &spec["podCIDR"]),
+        "PersistentVolumeClaim" => hold("the volume", &spec["volumeName"]),
+        "VolumeAttachment" => hold("the volume", &spec["source"]["persistentVolumeName"]),
         "Pod" if !object.node().is_empty() && !object.is_finished() => {
-            let ports = items(&spec["containers"][0]["ports"]);
-            held.extend(ports.map(|port| (format!("{}'s port", object.node()), &port["hostPort"])));
-            // In `apps.yaml`, every PersistentVolumeClaim is ReadWriteOncePod, except for the
-            // claims of the database apps.
-            let volumes = items(&spec["volumes"]).filter(|_| !apps::is_database(object));
-            let claims = volumes.map(|volume| &volume["persistentVolumeClaim"]);
-            held.extend(claims.map(|claim| ("the claim".into(), &claim["claimName"])));
+            for port in items(&spec["containers"][0]["ports"]) {
+                hold(&format!("{}'s port", object.node()), &port["hostPort"]);
+            }
+            for volume in items(&spec["volumes"]) {
+                // In the simulated workload, only the claims of databases are not ReadWriteOncePod.
+                if !apps::is_database(object) {
+                    hold("the claim", &volume["persistentVolumeClaim"]["claimName"]);
+                }
+            }
         }
         _ => {}
     }
-    // Drop unset fields, and the `clusterIP` of a headless Service.
-    held.retain(|(_, value)| !value.is_null() && *value != "None");
-    held.iter()
-        .map(|(what, value)| format!("{what} {value}"))
-        .collect()
+    held
 }
 
 /// Checks that no two running pods have the same name or address, and that no container runs twice.
@@ -68,7 +70,8 @@ pub fn check_identities(state: &State) -> anyhow::Result<()> {
     let mut containers = BTreeSet::new();
     for process in state.processes.running.values() {
         for identity in [&process.pod, &process.address] {
-            if let Some(other) = holders.insert(identity, process)
+            let previous_holder = holders.insert(identity, process);
+            if let Some(other) = previous_holder
                 && other.pod_uid != process.pod_uid
             {
                 bail!(
@@ -79,7 +82,8 @@ pub fn check_identities(state: &State) -> anyhow::Result<()> {
             }
         }
         // `program` is the container's command, which is unique within its pod.
-        if !containers.insert((&process.pod_uid, &process.program)) {
+        let is_first_run = containers.insert((&process.pod_uid, &process.program));
+        if !is_first_run {
             bail!("{} runs {} twice at once", process.pod, process.program);
         }
     }
@@ -102,11 +106,13 @@ mod tests {
             ("Node", json!({ "podCIDR": "10.42.1.0/24" }), true),
             ("PersistentVolumeClaim", json!({ "volumeName": "a" }), true),
             ("Pod", json!({ "nodeName": "a", "volumes": volumes }), true),
+            // A pod holds nothing until it is scheduled.
             ("Pod", json!({ "volumes": volumes }), false),
         ] {
             let object = |name| json!({ "kind": kind, "metadata": { "name": name }, "spec": spec });
             let mut objects = Objects::default();
-            objects.apply(object("one").into(), false);
+            let is_deletion = false;
+            objects.apply(object("one").into(), is_deletion);
             let result = check(&objects, &object("two").into());
             assert_eq!(result.is_err(), is_conflict, "{kind} {spec}");
         }

@@ -1,10 +1,13 @@
 //! Checks fencing. A pod can opt in to being *fenced*: its node stops the pod when the node cannot
 //! renew its Lease, so that a replacement can safely start elsewhere. There are three invariants:
-//! - A test database that has opted in commits on another node in time, while its own node is down.
-//! - No pod is fenced while its node could have renewed its Lease.
-//! - No pod is fenced unless it has opted in.
+//!
+//! - `check_failover`: A test database that has opted in commits on another node in time, while its
+//!   own node is down.
+//! - `check_justified`: No pod is fenced while its node could have renewed its Lease.
+//! - `check_opted_in`: No pod is fenced unless it has opted in.
 //!
 //! The checks use the simulation's knowledge of which machines are down, not the cluster's view.
+//! `observe_hosts` records that knowledge twice a second. `State` is the simulation's shared state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,10 +58,16 @@ impl Fencing {
     pub fn observe_hosts(&mut self, state: &State, servers: u64) {
         let all_servers = || (1..=servers).map(HostId::Server);
         let runs = |host: &HostId| {
-            state.running_daemons.contains_key(host) && state.paused_until.get(host) <= Some(&now())
+            let is_paused = state
+                .paused_until
+                .get(host)
+                .is_some_and(|until| *until > now());
+            state.running_daemons.contains_key(host) && !is_paused
         };
         let is_up = |host: &HostId| {
             let connects = |other| state.network.connects(*host, other);
+            // A node must reach a running server. A partition cuts a server off from all hosts, so
+            // its link to the administrator's machine stands for all its links.
             let is_linked = match host {
                 HostId::Node(_) => all_servers().filter(runs).any(connects),
                 _ => connects(HostId::User),
@@ -68,7 +77,8 @@ impl Fencing {
         for host in all_servers().chain((1..=NODES).map(HostId::Node)) {
             let mut outages = self.outages.iter_mut();
             match outages.find(|outage| outage.host == host && outage.end.is_none()) {
-                Some(outage) => outage.end = is_up(&host).then(now),
+                Some(outage) if is_up(&host) => outage.end = Some(now()),
+                Some(_) => {}
                 None if is_up(&host) => {}
                 None => self.outages.push(Outage {
                     host,
@@ -90,19 +100,22 @@ impl Fencing {
         let is_of_node = |outage: &&Outage| outage.host == HostId::Node(node);
         let is_long =
             |outage: &Outage| outage.end.unwrap_or_else(now) - outage.start > BRIEF_OUTAGE;
+        // An incident is a recent outage of this node, or a server's outage that began recently and
+        // may have caused an election.
         let incidents = self.outages.iter().filter(|outage| {
             is_of_node(outage)
                 || (matches!(outage.host, HostId::Server(_)) && is_recent(outage.start))
         });
         // A write fault affects the writers whose name contains its `writer` string.
         let mut write_faults = state.write_faults.iter();
+        let were_renewals_disrupted =
+            write_faults.any(|(writer, _, end)| LEASE_WRITER.contains(writer) && is_recent(*end));
         ensure!(
             incidents.count() > 1
                 || self.outages.iter().filter(is_of_node).any(is_long)
                 || self.quorum_lost_at.is_some_and(is_recent)
                 || state.panicked_at.is_some_and(is_recent)
-                || write_faults
-                    .any(|(writer, _, end)| LEASE_WRITER.contains(writer) && is_recent(*end)),
+                || were_renewals_disrupted,
             "{pod} is fenced, although node-{node} could have renewed its lease"
         );
         Ok(())
@@ -115,20 +128,23 @@ impl Fencing {
             _ => None,
         }));
         let commit_node = state.databases[app].recent_commit_node();
-        if let Some(node) = self
-            .last_nodes
-            .remove(app)
-            .filter(|node| down.contains(node))
+        // A failover begins when the node on which the database last committed goes down.
+        let last_node = self.last_nodes.remove(app);
+        if let Some(node) = last_node
+            && down.contains(&node)
             && has_active_pod_on(state, app, node)
         {
             self.stranded.insert(app.to_owned(), (node, now()));
         }
         let commit_node = commit_node.filter(|node| !down.contains(node));
-        self.last_nodes
-            .extend(commit_node.map(|node| (app.to_owned(), node)));
+        if let Some(node) = commit_node {
+            self.last_nodes.insert(app.to_owned(), node);
+        }
         let Some(&(node, since)) = self.stranded.get(app) else {
             return Ok(());
         };
+        // The failover is no longer required if the database commits again, if its node is back, or
+        // if fencing does not apply to it.
         if commit_node.is_some()
             || !down.contains(&node)
             || !is_failover_guaranteed(state, app, node)
@@ -136,6 +152,8 @@ impl Fencing {
             self.stranded.remove(app);
             return Ok(());
         }
+        // Record whether the failover is blocked now: by an election, a second failed node, a lost
+        // quorum, or a replacement pod that could not start.
         let blocked_at = self.blocked_at.entry(app.to_owned()).or_default();
         let is_electing = self.outages.iter().any(|outage| {
             matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION_TIMEOUT
@@ -147,18 +165,12 @@ impl Fencing {
         {
             *blocked_at = now();
         }
-        // The time at which the last obstacle ended. Besides `blocked_at`, the obstacles are write
-        // faults, the scenario's last step, failing container starts, and other nodes' loss of
-        // storage.
-        let unblocked_at = (state.write_faults.iter().map(|(_, _, end)| *end))
-            .chain([*blocked_at, state.last_step_at, state.starts_fail_until])
-            .chain(
-                (state.storage_lost_until.iter())
-                    .filter_map(|(other, end)| (*other != node).then_some(*end)),
-            )
-            .fold(since, Duration::max);
+        let unblocked_at = end_of_scenario_obstacles(state, node)
+            .max(*blocked_at)
+            .max(since);
         // The failover gets extra time for as long as it was blocked, because a controller's
-        // back-off can last as long as the failures before it.
+        // back-off can last as long as the failures before it. If the node goes down at 100 s and
+        // the last obstacle ends at 110 s, the deadline is 110 + 10 + 35 = 155 s.
         ensure!(
             now() <= unblocked_at + (unblocked_at - since) + FAILOVER_TIMEOUT,
             "{app} commits nowhere else, {:?} after node-{node} went down",
@@ -166,6 +178,21 @@ impl Fencing {
         );
         Ok(())
     }
+}
+
+/// The latest end of anything with which the scenario can delay a failover from `failed_node`: the
+/// scenario's last step, failing container starts, write faults, and other nodes' loss of storage.
+fn end_of_scenario_obstacles(state: &State, failed_node: u64) -> Duration {
+    let mut latest = state.last_step_at.max(state.starts_fail_until);
+    for (_, _, end) in &state.write_faults {
+        latest = latest.max(*end);
+    }
+    for (node, end) in &state.storage_lost_until {
+        if *node != failed_node {
+            latest = latest.max(*end);
+        }
+    }
+    latest
 }
 
 fn is_recent(at: Duration) -> bool {

@@ -31,12 +31,9 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
         spec["restartPolicy"] != "Never" || main_runs.len() <= 1,
         "{name} ran twice with restartPolicy Never"
     );
+    let earlier_runs = &main_runs[..main_runs.len().saturating_sub(1)];
     ensure!(
-        main_runs
-            .iter()
-            .rev()
-            .skip(1)
-            .all(|run| !run.has_finished_work),
+        earlier_runs.iter().all(|run| !run.has_finished_work),
         "{name} runs again after it has succeeded"
     );
     // As in Kubernetes, a deleted pod succeeds if its process exits with 0.
@@ -79,10 +76,8 @@ pub fn never_regresses(change: &Change) -> anyhow::Result<()> {
         return Ok(());
     };
     let (name, from, to) = (pod.name(), before.phase(), pod.phase());
-    ensure!(
-        from == to || !(before.is_finished() || to == "Pending"),
-        "{name} goes from {from} to {to}"
-    );
+    let may_change = !before.is_finished() && to != "Pending";
+    ensure!(from == to || may_change, "{name} goes from {from} to {to}");
     ensure!(
         pod.is_condition_true("Initialized") || !before.is_condition_true("Initialized"),
         "{name} is no longer initialized"

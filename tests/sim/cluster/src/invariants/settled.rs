@@ -73,10 +73,14 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
         "Job" => object.is_finished() && objects.pods_of(object).all(Object::is_finished),
         "Pod" => {
             let runs = state.processes.running_in(object.uid()).next().is_some();
-            object["metadata"]["finalizers"][0].is_null() && runs != object.is_finished()
+            let should_run = !object.is_finished();
+            let has_finalizers = !object["metadata"]["finalizers"][0].is_null();
+            !has_finalizers && runs == should_run
         }
         "CronJob" => {
-            *text(&status["lastScheduleTime"]) >= *time::rfc3339(time::after(time::now(), -60))
+            // RFC 3339 times in UTC can be compared as text.
+            let a_minute_ago = time::rfc3339(time::after(time::now(), -60));
+            *text(&status["lastScheduleTime"]) >= *a_minute_ago
         }
         "HorizontalPodAutoscaler" => {
             status["currentReplicas"] == state.needed_pods.max(1)

@@ -22,6 +22,25 @@ use crate::story::INJECTED_MESSAGE;
 use crate::workload::apps::{self, AUTOSCALED};
 use crate::workload::database;
 
+const SUCCESS: i32 = 0;
+const FAILURE: i32 = 1;
+/// The exit code of a command whose container has gone.
+const KILLED: i32 = 128 + libc::SIGKILL;
+/// The CPU that one pod's worth of traffic uses. It is a little less than the autoscaler's target,
+/// so that the autoscaler does not add a pod by rounding up.
+const CORES_PER_NEEDED_POD: f64 = 0.095;
+const IDLE_CORES: f64 = 0.001;
+const MEMORY_BYTES: u64 = 16 << 20;
+
+/// An injected fault of a node's container runtime.
+enum RuntimeFault {
+    /// The runtime hangs until this simulated time.
+    Hangs {
+        until: Duration,
+    },
+    Fails,
+}
+
 #[derive(Clone)]
 pub struct NodePrograms {
     pub world: World,
@@ -51,16 +70,21 @@ impl NodePrograms {
             .schedule(now() + delay, HostId::Node(node), exit);
     }
 
-    /// The active fault of this node's runtime, if any. The flag is true if the runtime hangs, and
-    /// false if it fails. The duration is the simulated time at which the fault ends.
-    fn runtime_fault(&self) -> Option<(bool, Duration)> {
+    /// The active fault of this node's runtime, if any.
+    fn runtime_fault(&self) -> Option<RuntimeFault> {
         // The invariant checks also call the runtime, from outside any simulated machine. Faults
         // must not affect those calls.
         if !caravel_host::is_simulated() {
             return None;
         }
-        let fault = self.world.lock().runtime_faults.get(&self.node).copied();
-        fault.filter(|(_, end)| now() < *end)
+        let (hangs, until) = self.world.lock().runtime_faults.get(&self.node).copied()?;
+        if now() >= until {
+            None
+        } else if hangs {
+            Some(RuntimeFault::Hangs { until })
+        } else {
+            Some(RuntimeFault::Fails)
+        }
     }
 
     fn with_process<T>(&self, id: &str, change: impl FnOnce(&mut Process) -> T) -> Option<T> {
@@ -68,12 +92,26 @@ impl NodePrograms {
     }
 }
 
+/// Returns the exit code of a process whose work is over, or `None` if it does not exit by itself.
 fn finish_work(process: &mut Process) -> Option<i32> {
     if process.is_hung || process.is_stopping {
         return None;
     }
-    process.has_finished_work = process.program != "flaky" || rand::random_ratio(2, 3);
-    Some(i32::from(!process.has_finished_work))
+    let succeeds = process.program != "flaky" || rand::random_ratio(2, 3);
+    process.has_finished_work = succeeds;
+    Some(if succeeds { SUCCESS } else { FAILURE })
+}
+
+/// Runs a command in the container of `process`, and returns the command's exit code.
+fn run_command(process: &mut Process, command: &str) -> i32 {
+    match command {
+        "check" if process.is_hung || now() < process.ready_at => FAILURE,
+        "warm" => {
+            process.has_run_post_start = true;
+            SUCCESS
+        }
+        _ => SUCCESS,
+    }
 }
 
 #[async_trait]
@@ -81,6 +119,7 @@ impl Programs for NodePrograms {
     async fn start(&self, spec: &ContainerSpec) -> Result<(), RuntimeError> {
         sleep(up_to(1)).await;
         if now() < self.world.lock().starts_fail_until {
+            // During this fault, a quarter of the starts time out, and another quarter fail.
             match rand::random_range(0..4) {
                 0 => return Err(RuntimeError::StartTimeout(Duration::from_secs(1))),
                 1 => {
@@ -94,7 +133,8 @@ impl Programs for NodePrograms {
         }
         let variable = |name| {
             let found = spec.env.iter().find(|(key, _)| key == name);
-            found.expect("every container has this variable").1.clone()
+            let (_, value) = found.expect("every container has this variable");
+            value.clone()
         };
         let process = Process {
             node: self.node,
@@ -128,29 +168,31 @@ impl Programs for NodePrograms {
     /// Runs before the runtime reads a container's state. An injected panic does not fail the run.
     async fn before_state(&self) {
         match self.runtime_fault() {
-            Some((true, end)) => sleep(end - now()).await,
-            Some((false, _)) => panic!("{INJECTED_MESSAGE}"),
+            Some(RuntimeFault::Hangs { until }) => sleep(until - now()).await,
+            Some(RuntimeFault::Fails) => panic!("{INJECTED_MESSAGE}"),
             None => {}
         }
     }
 
     fn before_list(&self) -> Result<(), RuntimeError> {
         match self.runtime_fault() {
-            Some((false, _)) => Err(RuntimeError::Refused(INJECTED_MESSAGE.into())),
+            Some(RuntimeFault::Fails) => Err(RuntimeError::Refused(INJECTED_MESSAGE.into())),
             _ => Ok(()),
         }
     }
 
     fn signal(&self, id: &str, signal: i32) {
         if signal == libc::SIGKILL {
-            return self.world.lock().processes.exit(id);
+            self.world.lock().processes.exit(id);
+            return;
         }
         self.with_process(id, |process| process.is_stopping = true);
         // Some processes outlast their grace period. Two in three processes exit with 0, even if
         // their work was not done.
-        let slowest = if rand::random_ratio(1, 10) { 40 } else { 4 };
-        self.exit_after(id, up_to(slowest), |_| {
-            Some(rand::random_ratio(1, 3).into())
+        let max_seconds = if rand::random_ratio(1, 10) { 40 } else { 4 };
+        self.exit_after(id, up_to(max_seconds), |_| {
+            let fails = rand::random_ratio(1, 3);
+            Some(if fails { FAILURE } else { SUCCESS })
         });
     }
 
@@ -160,32 +202,27 @@ impl Programs for NodePrograms {
             if command != "check" {
                 sleep(up_to(5)).await;
             }
-            let code = programs.with_process(&id, |process| {
-                process.has_run_post_start |= command == "warm";
-                i32::from(command == "check" && (process.is_hung || now() < process.ready_at))
-            });
-            Ok(code.unwrap_or(128 + libc::SIGKILL))
+            let code = programs.with_process(&id, |process| run_command(process, &command));
+            Ok(code.unwrap_or(KILLED))
         })
     }
 
     fn stats(&self, id: &str) -> Stats {
-        // The simulated traffic is spread over the serving pods. One pod's worth of load uses a
-        // little less CPU than the autoscaler's target, so that the autoscaler does not add a pod
-        // by rounding up.
+        // The simulated traffic is spread over the serving pods.
         let cores = {
             let state = self.world.lock();
-            0.095 * state.needed_pods as f64
-                / count(state.objects.serving(AUTOSCALED)).max(1) as f64
+            let serving_pods = count(state.objects.serving(AUTOSCALED)).max(1);
+            CORES_PER_NEEDED_POD * state.needed_pods as f64 / serving_pods as f64
         };
         let cpu = self.with_process(id, |process| {
-            process.cpu += (now() - process.cpu_counted_at).mul_f64(cores.max(0.001));
+            process.cpu += (now() - process.cpu_counted_at).mul_f64(cores.max(IDLE_CORES));
             process.cpu_counted_at = now();
             process.cpu
         });
         Stats {
             cpu_nanos: cpu.unwrap_or_default().as_nanos() as u64,
-            memory_usage: 1 << 24,
-            memory_working_set: 1 << 24,
+            memory_usage: MEMORY_BYTES,
+            memory_working_set: MEMORY_BYTES,
             ..Stats::default()
         }
     }

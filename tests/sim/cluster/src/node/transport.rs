@@ -64,6 +64,9 @@ impl Connector for NodeTransport {
 }
 
 impl NodeTransport {
+    /// Sends a request from the node. It starts `serve` on the server, which sends the response
+    /// back in [`Part`]s. Returns when the response's head has arrived; the body follows as a
+    /// stream.
     async fn send(self, request: Request<kube::client::Body>) -> Result<Response<Body>, BoxError> {
         let (mut head, body) = request.into_parts();
         let is_write = head.method != Method::GET;
@@ -76,9 +79,13 @@ impl NodeTransport {
         head.extensions.insert(self.user.clone());
         let request = Request::from_parts(head, body.collect_bytes().await?);
         let connection = self.connection.borrow().clone();
-        let Some(connection) = connection.filter(|_| !injects(WriteFault::RequestLost)) else {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            return Err(reset().into());
+        // The request fails if no server is ready, or if a fault loses the request.
+        let connection = match connection {
+            Some(connection) if !injects(WriteFault::RequestLost) => connection,
+            _ => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                return Err(reset().into());
+            }
         };
         if injects(WriteFault::Refused) {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -103,6 +110,7 @@ impl NodeTransport {
             .network
             .send_after(Duration::ZERO, self.host, server, message);
         match incoming.next().await {
+            // With `ResponseLost`, the server has handled the write, but the node sees a reset.
             Some(Part::Head(head)) if !injects(WriteFault::ResponseLost) => {
                 Ok(Response::from_parts(head, incoming.into_body()))
             }
@@ -116,7 +124,7 @@ impl NodeTransport {
         connection: Connection,
         request: Request<Bytes>,
         delay: Option<Duration>,
-        node: mpsc::UnboundedSender<Part>,
+        to_node: mpsc::UnboundedSender<Part>,
     ) {
         // The request is lost if the server has restarted since it accepted the connection.
         if !connection.is_same_process(&self.world.lock()) {
@@ -128,8 +136,8 @@ impl NodeTransport {
         // The arrival time of the previous part, which the next part must not overtake.
         let mut arrival = Duration::ZERO;
         let mut send = |part| {
-            let (node, server) = (node.clone(), HostId::Server(connection.server));
-            let message = Box::new(move || drop(node.send(part)));
+            let (to_node, server) = (to_node.clone(), HostId::Server(connection.server));
+            let message = Box::new(move || drop(to_node.send(part)));
             arrival = self
                 .world
                 .lock()
@@ -139,7 +147,7 @@ impl NodeTransport {
         let response = connection.api.handle(request.map(full_body)).boxed();
         let (head, mut body) = response.await.into_parts();
         send(Part::Head(head));
-        while !node.is_closed() {
+        while !to_node.is_closed() {
             match body.frame().await {
                 Some(Ok(frame)) => send(Part::Data(frame.into_data().unwrap_or_default())),
                 Some(Err(_)) => return,
@@ -149,6 +157,7 @@ impl NodeTransport {
     }
 }
 
+/// The node's end of a response. It ends early if the load balancer closes the connection.
 struct Incoming {
     parts: mpsc::UnboundedReceiver<Part>,
     closed: CancellationToken,

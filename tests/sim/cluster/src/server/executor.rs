@@ -33,8 +33,8 @@ impl<E> FaultyExecutor<E> {
     ) -> Result<T, ApiError> {
         let injects = |fault| self.world.lock().injects(identity, fault);
         // Computing takes no simulated time, so without a delay controllers would always run in the same order.
-        let slowest = if injects(WriteFault::Slow) { 2000 } else { 20 };
-        sleep(Duration::from_millis(rand::random_range(1..=slowest))).await;
+        let max_delay_ms = if injects(WriteFault::Slow) { 2000 } else { 20 };
+        sleep(Duration::from_millis(rand::random_range(1..=max_delay_ms))).await;
         if injects(WriteFault::Refused) {
             return Err(ApiError::new(
                 403,

@@ -24,6 +24,7 @@ pub async fn corrupt(
 ) -> Result<(), ApiError> {
     use Action::{Bind, Create, Delete, Update, UpdateStatus};
     let controller = identity.trim_end_matches("-controller");
+    // Convert a typed object to JSON, so that the arms below can edit it.
     if let Create { object, .. } | Update { object, .. } | UpdateStatus { object, .. } = action {
         *object = Json(object.to_value());
     }
@@ -65,6 +66,7 @@ pub async fn corrupt(
         }
         // Pods are deleted by force, so a StatefulSet's pod can run twice.
         (Invariant::Identity, _, Delete { how, .. }) => how.grace_seconds = Some(0),
+        // A Job counts each success twice.
         (
             Invariant::JobCount,
             "job",
@@ -86,6 +88,7 @@ pub async fn corrupt(
         ) => object["status"]["phase"] = "Failed".into(),
         // Pods with the same host port are bound to one node.
         (Invariant::Exclusive, _, Bind { node, .. }) => *node = "node-1".into(),
+        // A ResourceQuota forgets its pods, and so admits too many.
         (
             Invariant::Quota,
             "resourcequota",
@@ -143,6 +146,7 @@ pub async fn corrupt(
             object["metadata"]["annotations"]["caravel.io/fencing-revocation"] =
                 json!({ "pods": pods }).to_string().into();
         }
+        // Pods are never created, volumes never detached, or garbage never collected.
         (Invariant::Convergence, "replicaset", Create { .. })
         | (Invariant::Failover, "attachdetach", Delete { .. })
         | (Invariant::Leak, "generic-garbage-collector", Delete { .. }) => {

@@ -22,69 +22,36 @@ const KINDS_OF_DISRUPTION: u8 = 15;
 /// The random number generator, with methods that draw the parts of a story.
 struct Generator(StdRng);
 
+/// Generates the story of `seed`. The workloads are created at second 0. The story then repeatedly
+/// advances the time, picks a workload, and adds steps.
 pub fn story(seed: u64) -> Story {
     let mut generator = Generator(StdRng::seed_from_u64(seed));
     let servers = generator.pick(&[3, 3, 3, 5]);
-    let (all_workloads, workload_count) = (
-        Vec::from_iter(apps::workloads()),
-        generator.pick(&[1, 2, 3]),
-    );
-    let workloads = Vec::from_iter(
-        all_workloads
-            .sample(&mut generator.0, workload_count)
-            .copied(),
-    );
-    let disruptions =
-        Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| generator.0.random_ratio(1, 3)));
-    // Returns the step that creates a workload, at second 0.
-    let create = |workload: &&Object| {
-        (
-            0,
-            Step::User(Operation::Create {
-                app: workload.name().into(),
-            }),
-        )
-    };
-    let mut steps = Vec::from_iter(workloads.iter().map(create));
-    let mut at = 0;
+    let workloads = generator.some_workloads();
+    let kinds = generator.some_kinds_of_disruption();
+    let mut at: u64 = 0;
+    let mut steps = Vec::from_iter(workloads.iter().map(|workload| (at, creation(workload))));
     while at < STORY_SECONDS {
         at += generator.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
         let workload = generator.pick(&workloads);
-        if apps::is_database(&workload["spec"]["template"]) && generator.0.random_ratio(1, 3) {
-            // An outage is a prepared sequence of steps, each with its delay.
+        if apps::is_database(&workload["spec"]["template"]) && generator.chance(1, 3) {
+            // An outage of the database's node is a sequence of steps, each with its delay.
             let (outage, seconds) = generator.outage(workload.name(), servers);
             steps.extend(outage.into_iter().map(|(delay, step)| (at + delay, step)));
             at += seconds;
             continue;
         }
-        let step = match disruptions.choose(&mut generator.0) {
-            Some(kind) if generator.0.random_ratio(1, 3) => generator.disruption(*kind, servers),
-            _ if generator.0.random_ratio(1, 5) => Step::Fault(generator.process_fault(workload)),
-            _ => Step::User(generator.operation(workload)),
-        };
+        let step = generator.step(workload, &kinds, servers);
         // A deleted workload is created again a little later.
         if matches!(step, Step::User(Operation::Delete { .. })) {
-            steps.push((at + generator.pick(&[1, 5, 20]), create(&workload).1));
+            steps.push((at + generator.pick(&[1, 5, 20]), creation(workload)));
         }
         steps.push((at, step));
-        // A fault at a random second would seldom fall between two related writes of a controller
-        // or a node. So some disruptions are timed to come a few writes after this step.
-        if let Some(kind) = disruptions
-            .choose(&mut generator.0)
-            .filter(|_| generator.0.random_ratio(1, 4))
-        {
-            steps.push((
-                at,
-                Step::Wait {
-                    writes: generator.0.random_range(1..25),
-                },
-            ));
-            let disruption = generator.disruption(*kind, servers);
-            let interruption = generator.interruption(&disruption);
-            steps.push((at, disruption));
-            steps.extend(interruption.into_iter().map(|step| (at, step)));
+        for following in generator.disruption_between_writes(&kinds, servers) {
+            steps.push((at, following));
         }
     }
+    // The sort is stable, so a `Wait` stays before the step that it delays.
     steps.sort_by_key(|(at, _)| *at);
     Story {
         setup: Setup {
@@ -96,9 +63,70 @@ pub fn story(seed: u64) -> Story {
     }
 }
 
+fn creation(workload: &Object) -> Step {
+    Step::User(Operation::Create {
+        app: workload.name().into(),
+    })
+}
+
 impl Generator {
+    /// Returns true in `times` of `out_of` cases.
+    fn chance(&mut self, times: u32, out_of: u32) -> bool {
+        self.0.random_ratio(times, out_of)
+    }
+
+    /// Picks one of `choices`. Repeating a choice makes it more likely.
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.0.random_range(0..choices.len())]
+    }
+
+    fn some_workloads(&mut self) -> Vec<&'static Object> {
+        let all = Vec::from_iter(apps::workloads());
+        let count = self.pick(&[1, 2, 3]);
+        all.sample(&mut self.0, count).copied().collect()
+    }
+
+    /// Each kind of disruption is used in one story of three.
+    fn some_kinds_of_disruption(&mut self) -> Vec<u8> {
+        let mut kinds = Vec::new();
+        for kind in 0..KINDS_OF_DISRUPTION {
+            if self.chance(1, 3) {
+                kinds.push(kind);
+            }
+        }
+        kinds
+    }
+
+    /// Returns a disruption of one of `kinds`, a fault of one of the workload's processes, or a
+    /// user's operation on the workload.
+    fn step(&mut self, workload: &Object, kinds: &[u8], servers: u64) -> Step {
+        if let Some(&kind) = kinds.choose(&mut self.0)
+            && self.chance(1, 3)
+        {
+            self.disruption(kind, servers)
+        } else if self.chance(1, 5) {
+            Step::Fault(self.process_fault(workload))
+        } else {
+            Step::User(self.operation(workload))
+        }
+    }
+
+    /// One time in four, returns steps that wait for a few API writes and then begin a disruption.
+    /// A fault at a random second would seldom fall between two related writes of a controller or
+    /// a node.
+    fn disruption_between_writes(&mut self, kinds: &[u8], servers: u64) -> Vec<Step> {
+        let Some(&kind) = kinds.choose(&mut self.0) else {
+            return Vec::new();
+        };
+        if !self.chance(1, 4) {
+            return Vec::new();
+        }
+        let writes = self.0.random_range(1..25);
+        let disruption = self.disruption(kind, servers);
+        let interruption = self.interruption(&disruption);
+        let mut steps = vec![Step::Wait { writes }, disruption];
+        steps.extend(interruption);
+        steps
     }
 
     /// A duration for a fault. There are choices both shorter and longer than each of these: the
@@ -110,8 +138,9 @@ impl Generator {
     fn operation(&mut self, workload: &Object) -> Operation {
         let app = workload.name().to_owned();
         let replicas = self.0.random_range(0..=5);
-        // The second value is a random digit, so each range is a probability in tenths.
-        match (workload.kind(), self.0.random_range(0..10)) {
+        // Each digit in a pattern below stands for a probability of one tenth.
+        let digit = self.0.random_range(0..10);
+        match (workload.kind(), digit) {
             ("Job", 0..=2) | ("CronJob", 0) => Operation::Delete {
                 app,
                 propagation: self.pick(&["Background", "Foreground"]).into(),
@@ -162,8 +191,10 @@ impl Generator {
     /// Half of the time, returns steps that kill a node's daemon while the daemon handles
     /// `disruption`. `BusyNode` is the node of the pod or claim that was written last.
     fn interruption(&mut self, disruption: &Step) -> Vec<Step> {
+        if self.chance(1, 2) {
+            return Vec::new();
+        }
         let host = match disruption {
-            _ if self.0.random_ratio(1, 2) => return Vec::new(),
             Step::Fault(Fault::Shutdown { node, .. } | Fault::Pressure { node, .. }) => {
                 Victim::Host(HostId::Node(*node))
             }
@@ -177,6 +208,8 @@ impl Generator {
         ]
     }
 
+    /// Returns a disruption with a random victim and duration. Kinds are plain numbers, so that
+    /// they can be drawn at random, and this function alone gives them a meaning.
     fn disruption(&mut self, kind: u8, servers: u64) -> Step {
         let (seconds, node) = (self.seconds(), self.0.random_range(1..=NODES));
         let host = match self.0.random_range(0..10) {
@@ -215,6 +248,7 @@ impl Generator {
             11 => Step::Fault(Fault::Pressure { node, seconds }),
             // Half of all container starts fail or time out.
             12 => Step::Fault(Fault::Starts { seconds }),
+            // Both remaining numbers select this kind, so it is twice as likely as each other kind.
             _ => Step::Fault(Fault::Writes {
                 // API writes fail or are slow, in the way that `are` says. This affects the writers
                 // whose name contains `of`, so "" selects all.

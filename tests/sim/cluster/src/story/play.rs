@@ -90,6 +90,7 @@ impl Run {
                 .observer
                 .trace
                 .line(now(), format_args!("STEP {step:?}"));
+            // The check of failovers allows extra time after each step that could delay a failover.
             if !matches!(step, Step::Expect(_) | Step::Fault(Fault::Clock { .. })) {
                 self.cluster.world.lock().last_step_at = now();
             }
@@ -134,9 +135,13 @@ impl Run {
         Ok(())
     }
 
-    /// Runs the final checks. The `user` functions return the requests that a user would send, such
-    /// as to undo a change that prevents convergence, or to stop CronJobs. The `settled` functions
-    /// check the cluster's state.
+    /// Runs the final checks. Each phase sends a user's requests, and then waits for a state:
+    ///
+    /// 1. Recreate the deleted applications, and undo changes such as a broken image. Every
+    ///    workload must converge.
+    /// 2. Stop the CronJobs. The cluster must stop writing.
+    /// 3. Delete the applications. Their objects must be garbage-collected.
+    /// 4. Delete the namespace. Nothing of it may remain.
     fn settle(&mut self) -> Result<(), Violation> {
         self.run_until(self.faults.end.max(now()) + LINGER)?;
         let apps = self.apps.clone();
@@ -208,6 +213,8 @@ impl Run {
         }
     }
 
+    /// Runs the cluster until `end`. At least once a second, it handles the daemons that have
+    /// exited, boots the hosts that are due, and checks the expectations.
     fn run_until(&mut self, end: Duration) -> Result<(), Violation> {
         while now() < end {
             self.faults.handle_exits(&mut self.cluster)?;

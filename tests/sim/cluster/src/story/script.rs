@@ -90,10 +90,13 @@ impl Expectations {
         let second = (now() - self.start).as_secs();
         for mut expectation in std::mem::take(&mut self.open) {
             let holds = expectation.holds(objects);
+            // `by` is cleared once the expectation holds. From then on it must hold at every check.
+            let is_satisfied = match expectation.by {
+                Some(deadline) => second <= deadline,
+                None => holds,
+            };
             ensure!(
-                // While `by` is set, only its deadline can fail the expectation. `by` is cleared
-                // once the expectation holds, and from then on it must hold at every check.
-                expectation.by.map_or(holds, |by| second <= by),
+                is_satisfied,
                 "{} is not met in second {second} of the story; the objects are {}",
                 json!(expectation),
                 Value::from_iter(

@@ -37,10 +37,8 @@ struct Totals {
 /// Returns whether all stories passed. A story passes if it violates no invariant. A story with a
 /// *sabotage*, a deliberate defect, must instead violate the invariant that `setup.sabotage` names.
 pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Options) -> bool {
-    let (stories, totals) = (
-        Mutex::new(stories.enumerate()),
-        Mutex::new(Totals::default()),
-    );
+    let stories = Mutex::new(stories.enumerate());
+    let totals = Mutex::new(Totals::default());
     let work = || {
         for (index, (name, story)) in std::iter::from_fn(|| stories.lock().next()) {
             let outcome = play(&story);
@@ -58,7 +56,11 @@ pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Opti
             }
         }
     };
-    std::thread::scope(|scope| (0..options.jobs.get()).for_each(|_| drop(scope.spawn(work))));
+    std::thread::scope(|scope| {
+        for _ in 0..options.jobs.get() {
+            scope.spawn(work);
+        }
+    });
     let Totals {
         stories,
         failed,

@@ -34,20 +34,12 @@ impl Request {
         } else {
             "apis"
         };
-        let namespace = if resource.is_namespaced() {
-            ["namespaces", NAMESPACE]
-        } else {
-            ["", ""]
-        };
-        let parts: [&str; 7] = [
-            root,
-            &resource.group,
-            &resource.version,
-            namespace[0],
-            namespace[1],
-            &resource.plural,
-            name,
-        ];
+        let mut parts: Vec<&str> = vec![root, &resource.group, &resource.version];
+        if resource.is_namespaced() {
+            parts.extend(["namespaces", NAMESPACE]);
+        }
+        parts.push(&resource.plural);
+        parts.push(name);
         let parts = parts.into_iter().filter(|part| !part.is_empty());
         let path = parts.flat_map(|part| ["/", part]).collect();
         Self { method, path, body }
@@ -122,6 +114,7 @@ impl Client {
             let response = self
                 .world
                 .call(HostId::User, HostId::Server(server), TIMEOUT, handler);
+            // There is no status after a timeout, or if the server is down or has failed.
             if let Some(status) = response.await.flatten() {
                 return status;
             }

@@ -96,8 +96,9 @@ impl Database {
             .retain(|writer| has_process(writer) || writer.queued.is_some());
         for writer in &mut self.writers {
             let node = writer.node;
-            // A node without an entry reaches the storage, because `None` is less than any `Some`.
-            let is_reachable = storage_lost_until.get(&node) <= Some(&now());
+            let is_reachable = storage_lost_until
+                .get(&node)
+                .is_none_or(|until| *until <= now());
             let is_running = has_process(writer);
             writer
                 .advance(&mut self.acknowledged, is_running, is_reachable)
@@ -119,16 +120,19 @@ impl Writer {
         let (client, directory) = self.share.as_ref().context("its volume is not mounted")?;
         let path = directory.join(LOG);
         match self.mounter.share_state(*client) {
+            // The queued write keeps waiting for the storage.
             ShareState::Live if !is_reachable => return Ok(()),
             ShareState::Live => {}
+            // An unmount does not discard a dead process's queued write, which is completed below.
             ShareState::Unmounted => ensure!(!is_running, "its volume was unmounted"),
+            // Aborting the client discards the queued write.
             ShareState::Aborted => {
                 self.queued = None;
                 return Ok(());
             }
         }
-        let written = self.queued.take();
-        if let Some(offset) = written {
+        let queued_offset = self.queued.take();
+        if let Some(offset) = queued_offset {
             let mut options = File::options();
             let log = options.write(true).create(true).truncate(false).open(&path);
             log.and_then(|log| log.write_all_at(&[self.number], offset as u64))
@@ -140,9 +144,11 @@ impl Writer {
             "the log no longer has all {} acknowledged commits",
             acknowledged.len()
         );
+        // Only a live process acknowledges its write as a commit. Its next write goes to the
+        // current end of the log.
         if is_running {
             self.queued = Some(log.len());
-            if written.is_some() {
+            if queued_offset.is_some() {
                 self.committed_at = Some(now());
                 *acknowledged = log;
             }

@@ -36,17 +36,19 @@ pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
 ///
 /// Panics if the API refuses the write.
 pub async fn write(mut client: Client, write: Write) {
-    let request = |method, target: &str, body| {
+    let request_to = |method, target: &str, body| {
         let (kind, name) = kind_and_name(target);
         // If the write is to a status, tell the checks that the test wrote it, and not the node.
-        let forged_name = name.strip_suffix("/status").map(str::to_owned);
-        client.world.lock().forged_statuses.extend(forged_name);
+        if let Some(object_name) = name.strip_suffix("/status") {
+            let mut state = client.world.lock();
+            state.forged_statuses.insert(object_name.to_owned());
+        }
         Request::new(method, kind, name, body)
     };
     let request = match &write {
         Write::Create { create } => Request::create(&apps::complete(create.clone())),
-        Write::Patch { patch, with } => request(Method::PATCH, patch, with.clone()),
-        Write::Delete { delete } => request(
+        Write::Patch { patch, with } => request_to(Method::PATCH, patch, with.clone()),
+        Write::Delete { delete } => request_to(
             Method::DELETE,
             delete,
             json!({ "propagationPolicy": "Foreground" }),
@@ -63,25 +65,25 @@ pub async fn perform(mut client: Client, operation: Operation) {
     let undo = match operation {
         Operation::Suspend { app, seconds } => {
             sleep(Duration::from_secs(seconds)).await;
-            Some(suspend(apps::workload(&app), false))
+            vec![suspend(apps::workload(&app), false)]
         }
         Operation::OptOut { app, seconds } => {
             sleep(Duration::from_secs(seconds)).await;
-            let requests = set_fencing(&client.world.lock().objects, &app, true);
-            return send_all(&mut client, requests).await;
+            set_fencing(&client.world.lock().objects, &app, true)
         }
         Operation::Drain { node, seconds } => {
             let node = node::name(node);
             _ = timeout(Duration::from_secs(seconds), evict_all(&mut client, &node)).await;
-            Some(cordon(&node, false))
+            vec![cordon(&node, false)]
         }
         Operation::Taint { node, seconds } => {
             sleep(Duration::from_secs(seconds)).await;
-            taint(&client.world.lock().objects, &node::name(node), false)
+            let untaint = taint(&client.world.lock().objects, &node::name(node), false);
+            Vec::from_iter(untaint)
         }
-        _ => None,
+        _ => Vec::new(),
     };
-    send_all(&mut client, Vec::from_iter(undo)).await;
+    send_all(&mut client, undo).await;
 }
 
 /// Returns the requests that begin `operation`, and records in `state` what the checks must know.
@@ -98,12 +100,12 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
         Operation::Suspend { app, .. } => vec![suspend(apps::workload(app), true)],
         Operation::DeletePod { app } => {
             let active = objects.of_app("Pod", app).filter(|pod| pod.is_active());
-            let pod = active.choose(&mut rand::rng());
+            let Some(pod) = active.choose(&mut rand::rng()) else {
+                return Vec::new();
+            };
             // Record that a user, and not a controller, deletes this pod.
-            state
-                .deleters
-                .extend(pod.map(|pod| (pod.uid().into(), "user".into())));
-            Vec::from_iter(pod.map(|pod| Request::delete(pod, "Background")))
+            state.deleters.insert(pod.uid().into(), "user".into());
+            vec![Request::delete(pod, "Background")]
         }
         Operation::Protect { app } => {
             let finished = objects.of_app("Job", app).filter(|job| job.is_finished());
@@ -237,10 +239,16 @@ fn taint(objects: &Objects, node: &str, on: bool) -> Option<Request> {
     let (own, mut taints): (Vec<_>, Vec<_>) = items(&node["spec"]["taints"])
         .cloned()
         .partition(|taint| taint["key"] == TAINT);
-    taints.extend(on.then(|| json!({ "key": TAINT, "effect": "NoExecute" })));
+    let is_tainted = !own.is_empty();
+    if is_tainted == on {
+        return None;
+    }
+    if on {
+        taints.push(json!({ "key": TAINT, "effect": "NoExecute" }));
+    }
     let metadata = json!({ "resourceVersion": node["metadata"]["resourceVersion"] });
     let patch = json!({ "metadata": metadata, "spec": { "taints": taints } });
-    (own.is_empty() == on).then(|| Request::patch("Node", node.name(), patch))
+    Some(Request::patch("Node", node.name(), patch))
 }
 
 /// Evicts the node's pods concurrently, and retries forever.

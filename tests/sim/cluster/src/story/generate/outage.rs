@@ -3,6 +3,9 @@
 //!
 //! A database may be *fenced*: a node that cannot renew its Lease stops the database's pod. After
 //! about 20 s the leader then *revokes* the pod, which lets the database start on another node.
+//!
+//! A `Generator` wraps a random number generator, `self.0`. Its method `pick` chooses an element of
+//! a list, so a value that is listed twice is twice as likely.
 
 use rand::RngExt as _;
 
@@ -18,14 +21,15 @@ impl Generator {
         let host = Victim::NodeOf(app.to_owned());
         // An outage of 10 to 25 s provokes races: it ends just when the node has to stop the pod,
         // or just when the leader revokes the pod.
-        let critical = self.0.random_range(10..25);
-        let seconds = self.pick(&[4, critical, critical, 45, 90]);
+        let racy_seconds = self.0.random_range(10..25);
+        let seconds = self.pick(&[4, racy_seconds, racy_seconds, 45, 90]);
         let mut steps = Vec::new();
         if self.0.random_ratio(1, 3) {
             // The node also loses its connection to the shared file system.
+            let extra_seconds = self.pick(&[0, 0, 20]);
             let storage = Fault::Storage {
                 host: host.clone(),
-                seconds: seconds + self.pick(&[0, 0, 20]),
+                seconds: seconds + extra_seconds,
             };
             steps.push((0, Step::Fault(storage)));
         }
@@ -33,12 +37,14 @@ impl Generator {
         steps.push((delay, Step::Fault(self.make_unresponsive(host, seconds))));
         if self.0.random_ratio(2, 3) {
             let later = self.0.random_range(1..25);
-            steps.push((self.pick(&[0, later]), self.complication(app, servers)));
+            let delay = self.pick(&[0, later]);
+            steps.push((delay, self.complication(app, servers)));
         }
         // Each further step during the outage would extend the time that the simulation's checks
         // allow for a failover. To keep those checks strict, the story usually waits until the
         // outage is over.
-        (steps, self.pick(&[0, seconds, seconds]))
+        let continue_after = self.pick(&[0, seconds, seconds]);
+        (steps, continue_after)
     }
 
     fn make_unresponsive(&mut self, host: Victim, seconds: u64) -> Fault {
@@ -57,36 +63,41 @@ impl Generator {
 
     /// Returns a second fault, or a user's operation, to happen during the failover.
     fn complication(&mut self, app: &str, servers: u64) -> Step {
-        let (node, seconds) = (Victim::NodeOf(app.to_owned()), self.seconds());
-        Step::Fault(match self.0.random_range(0..8) {
-            0 => self.make_unresponsive(Victim::Leader, seconds),
-            1 => self.make_unresponsive(node, seconds),
-            2 => Fault::Clock {
-                host: if self.0.random() {
-                    node
+        let app_host = Victim::NodeOf(app.to_owned());
+        let seconds = self.seconds();
+        match self.0.random_range(0..8) {
+            0 => Step::Fault(self.make_unresponsive(Victim::Leader, seconds)),
+            1 => Step::Fault(self.make_unresponsive(app_host, seconds)),
+            2 => {
+                let host = if self.0.random() {
+                    app_host
                 } else {
                     Victim::Leader
-                },
-                ahead: self.pick(&[-25, 25]),
-            },
-            // `of` selects a writer by name, and `are` is the fault that half of its writes get.
-            3 | 4 => Fault::Writes {
-                of: self
-                    .pick(&[LEASE_WRITER, "kubelet", "fencing", "attach"])
-                    .into(),
-                are: self.pick(&WriteFault::ALL),
-                seconds,
-            },
+                };
+                let ahead = self.pick(&[-25, 25]);
+                Step::Fault(Fault::Clock { host, ahead })
+            }
+            // Half of the API writes of one component fail or are slow.
+            3 | 4 => {
+                let writer = self.pick(&[LEASE_WRITER, "kubelet", "fencing", "attach"]);
+                let write_fault = self.pick(&WriteFault::ALL);
+                Step::Fault(Fault::Writes {
+                    of: writer.into(),
+                    are: write_fault,
+                    seconds,
+                })
+            }
             // The user turns fencing off for a while.
             5 if apps::is_fenced(app) => {
                 let app = app.to_owned();
-                return Step::User(Operation::OptOut { app, seconds });
+                Step::User(Operation::OptOut { app, seconds })
             }
-            6 => return Step::User(self.operation(apps::workload(app))),
+            6 => Step::User(self.operation(apps::workload(app))),
+            // Any of the disruptions that also occur outside an outage.
             _ => {
                 let kind = self.0.random_range(0..KINDS_OF_DISRUPTION);
-                return self.disruption(kind, servers);
+                self.disruption(kind, servers)
             }
-        })
+        }
     }
 }
