@@ -24,22 +24,29 @@ pub enum Violation {
     Undecided,
 }
 
-/// The state that an operation requires, and for a write the state that it leaves. A state is the
-/// number that stands for the key's value, or `None` if the object does not exist.
+/// The number that stands for the key's value, or `None` if the object does not exist.
+type State = Option<u32>;
+
+/// The state that an operation requires, and for a write the value that it leaves.
 #[derive(Clone, Copy, Debug)]
 enum Effect {
-    Write { expected: Option<u32>, new: u32 },
-    Is(Option<u32>),
-    IsNot(Option<u32>),
+    Write { expected: State, new: u32 },
+    Is(State),
+    IsNot(State),
 }
 
 impl Effect {
-    /// Returns the state after the operation, or `None` if the operation is impossible in `state`.
-    fn step(self, state: Option<u32>) -> Option<Option<u32>> {
+    fn fits(self, state: State) -> bool {
         match self {
-            Effect::Write { expected, new } => (state == expected).then_some(Some(new)),
-            Effect::Is(value) => (state == value).then_some(state),
-            Effect::IsNot(value) => (state != value).then_some(state),
+            Effect::Write { expected, .. } | Effect::Is(expected) => state == expected,
+            Effect::IsNot(excluded) => state != excluded,
+        }
+    }
+
+    fn state_after(self, state: State) -> State {
+        match self {
+            Effect::Write { new, .. } => Some(new),
+            Effect::Is(_) | Effect::IsNot(_) => state,
         }
     }
 }
@@ -57,10 +64,7 @@ struct Candidate {
 /// All operations must be on one key, which does not exist at the beginning.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let candidates = to_candidates(operations);
-    search(&candidates).map_err(|stuck| match stuck {
-        Some(source) => Violation::NoValidOrder(Box::new(operations[source].clone())),
-        None => Violation::Undecided,
-    })
+    search(&candidates, operations)
 }
 
 /// Converts the operations, and numbers their values. It leaves out refused operations and reads
@@ -73,16 +77,17 @@ fn to_candidates(operations: &[Operation]) -> Vec<Candidate> {
         *values.entry(value).or_insert(next)
     };
     for (source, operation) in operations.iter().enumerate() {
-        let (write, expected) = match &operation.action {
+        let (written, expected) = match &operation.action {
             Action::Create { value } => (Some(number(value)), None),
             Action::Update { expected, value } => (Some(number(value)), Some(number(expected))),
             Action::Read => (None, None),
         };
-        let effect = match (write, &operation.outcome) {
+        let effect = match (written, &operation.outcome) {
             (_, Outcome::Refused) | (None, Outcome::Unknown) => continue,
             (Some(new), Outcome::Done { .. } | Outcome::Unknown) => Effect::Write { expected, new },
             (None, Outcome::Done { value, .. }) => Effect::Is(Some(number(value))),
             (_, Outcome::Absent) => Effect::Is(None),
+            // A conflict shows that the state was not the one that the write expected.
             (_, Outcome::Conflict) => Effect::IsNot(expected),
         };
         candidates.push(Candidate {
@@ -95,7 +100,9 @@ fn to_candidates(operations: &[Operation]) -> Vec<Candidate> {
     candidates
 }
 
-#[derive(Clone, Copy)]
+/// The call or the return of the candidate with this index. Calls sort before returns, so that
+/// operations that meet at one instant count as concurrent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Begin(usize),
     End(usize),
@@ -114,36 +121,29 @@ struct Events {
 
 impl Events {
     fn new(candidates: &[Candidate]) -> Self {
-        let begins = candidates
-            .iter()
-            .enumerate()
-            .map(|(i, op)| (op.begin, 0, i));
-        let ends = candidates
-            .iter()
-            .enumerate()
-            .filter_map(|(i, op)| Some((op.end?, 1, i)));
-        let mut order: Vec<(Time, u8, usize)> = begins.chain(ends).collect();
-        // At equal times, calls (0) sort before returns (1), so those operations count as
-        // concurrent.
-        order.sort_unstable();
-        let mut events = vec![Event::Begin(usize::MAX)];
-        let mut positions = vec![None; candidates.len()];
-        for (_, end, i) in order {
-            if end == 1 {
-                positions[i] = Some(events.len());
+        let mut timed = Vec::new();
+        for (i, candidate) in candidates.iter().enumerate() {
+            timed.push((candidate.begin, Event::Begin(i)));
+            if let Some(end) = candidate.end {
+                timed.push((end, Event::End(i)));
             }
-            events.push(if end == 1 {
-                Event::End(i)
-            } else {
-                Event::Begin(i)
-            });
+        }
+        timed.sort_unstable();
+        let sentinel = Event::Begin(usize::MAX);
+        let mut events = vec![sentinel];
+        let mut ends = vec![None; candidates.len()];
+        for (_, event) in timed {
+            if let Event::End(i) = event {
+                ends[i] = Some(events.len());
+            }
+            events.push(event);
         }
         let count = events.len();
         Events {
             events,
             next: (1..=count + 1).collect(),
             previous: (0..=count).map(|i| i.saturating_sub(1)).collect(),
-            ends: positions,
+            ends,
         }
     }
 
@@ -163,6 +163,7 @@ impl Events {
         self.previous[next] = position;
     }
 
+    /// Removes an operation's call, which is at position `begin`, and its return from the list.
     fn take(&mut self, begin: usize, operation: usize) {
         self.unlink(begin);
         if let Some(end) = self.ends[operation] {
@@ -170,6 +171,7 @@ impl Events {
         }
     }
 
+    /// Undoes the latest `take`. An unlinked event still knows its neighbours.
     fn put_back(&mut self, begin: usize, operation: usize) {
         if let Some(end) = self.ends[operation] {
             self.relink(end);
@@ -178,57 +180,106 @@ impl Events {
     }
 }
 
-/// Searches for a valid sequence. The error is the index of the original operation that could not
-/// be placed, or `None` if the search gave up.
-fn search(candidates: &[Candidate]) -> Result<(), Option<usize>> {
+/// A bit set of candidates' indexes.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct BitSet(Vec<u64>);
+
+impl BitSet {
+    fn with_capacity(bits: usize) -> Self {
+        Self(vec![0; bits.div_ceil(64)])
+    }
+
+    fn insert(&mut self, index: usize) {
+        self.0[index / 64] |= 1 << (index % 64);
+    }
+
+    fn remove(&mut self, index: usize) {
+        self.0[index / 64] &= !(1 << (index % 64));
+    }
+}
+
+/// An operation in the sequence, with what is needed to take it out again.
+struct Placement {
+    candidate: usize,
+    begin_position: usize,
+    state_before: State,
+}
+
+/// Searches for a valid sequence of `candidates`, which were made from `operations`.
+///
+/// For example, a write of `a` lasts from time 0 to 9, and a read from 2 to 3 finds no object:
+///
+/// ```text
+/// event          sequence
+/// Begin(write)   write         the write fits, and is taken
+/// Begin(read)    write         the read does not fit the state `a`, and is passed over
+/// End(read)                    the read is not in the sequence, so the write is put back
+/// Begin(read)    read          the read fits
+/// Begin(write)   read, write   the write fits, and no operation is left
+/// ```
+fn search(candidates: &[Candidate], operations: &[Operation]) -> Result<(), Violation> {
     let mut events = Events::new(candidates);
+    let mut sequence: Vec<Placement> = Vec::new();
+    let mut in_sequence = BitSet::with_capacity(candidates.len());
     // The number of operations with a known outcome that are not in the sequence yet.
-    let mut left = candidates.iter().filter(|op| op.end.is_some()).count();
-    // A bit set of the operations in the sequence.
-    let mut taken = vec![0_u64; candidates.len().div_ceil(64)];
-    // The combinations of `taken` and state that were already explored.
-    let mut seen: HashSet<(Vec<u64>, Option<u32>)> = HashSet::new();
-    // The sequence. Each step has the position of its `Begin`, the operation, and the prior state.
-    let mut path: Vec<(usize, usize, Option<u32>)> = Vec::new();
-    let (mut state, mut position) = (None, events.next[0]);
+    let mut unplaced = candidates.iter().filter(|op| op.end.is_some()).count();
+    let mut explored: HashSet<(BitSet, State)> = HashSet::new();
+    let mut state: State = None;
+    let mut position = events.next[0];
     // The length of the longest sequence so far, and the operation that blocked it.
-    let (mut furthest, mut stuck) = (0, None);
+    let mut longest = 0;
+    let mut blocker: Option<&Operation> = None;
     let mut steps_left = MAX_STEPS;
-    while left > 0 {
+    while unplaced > 0 {
         steps_left -= 1;
         if steps_left == 0 {
-            return Err(None);
+            return Err(Violation::Undecided);
         }
         match events.at(position) {
             Some(Event::Begin(i)) => {
-                if let Some(after) = candidates[i].effect.step(state) {
-                    taken[i / 64] |= 1 << (i % 64);
-                    if seen.insert((taken.clone(), after)) {
-                        path.push((position, i, state));
+                // Append the operation if it fits and leads to an unexplored combination. The walk
+                // then restarts at the first remaining event.
+                let effect = candidates[i].effect;
+                if effect.fits(state) {
+                    let after = effect.state_after(state);
+                    in_sequence.insert(i);
+                    let is_unexplored = explored.insert((in_sequence.clone(), after));
+                    if is_unexplored {
+                        sequence.push(Placement {
+                            candidate: i,
+                            begin_position: position,
+                            state_before: state,
+                        });
                         state = after;
                         events.take(position, i);
-                        left -= usize::from(candidates[i].end.is_some());
+                        unplaced -= usize::from(candidates[i].end.is_some());
                         position = events.next[0];
                         continue;
                     }
-                    taken[i / 64] &= !(1 << (i % 64));
+                    in_sequence.remove(i);
                 }
                 position = events.next[position];
             }
-            blocked => {
-                if let Some(Event::End(i)) = blocked
-                    && (path.len() >= furthest || stuck.is_none())
+            // This is the return of an operation that is not in the sequence, or the end of the
+            // list. Undo the last placement, and continue with the event after its call.
+            dead_end => {
+                if let Some(Event::End(i)) = dead_end
+                    && (sequence.len() >= longest || blocker.is_none())
                 {
-                    (furthest, stuck) = (path.len(), Some(candidates[i].source));
+                    longest = sequence.len();
+                    blocker = Some(&operations[candidates[i].source]);
                 }
-                let Some((begin, i, before)) = path.pop() else {
-                    return Err(stuck);
+                let Some(last) = sequence.pop() else {
+                    return Err(match blocker {
+                        Some(operation) => Violation::NoValidOrder(Box::new(operation.clone())),
+                        None => Violation::Undecided,
+                    });
                 };
-                events.put_back(begin, i);
-                taken[i / 64] &= !(1 << (i % 64));
-                left += usize::from(candidates[i].end.is_some());
-                state = before;
-                position = events.next[begin];
+                events.put_back(last.begin_position, last.candidate);
+                in_sequence.remove(last.candidate);
+                unplaced += usize::from(candidates[last.candidate].end.is_some());
+                state = last.state_before;
+                position = events.next[last.begin_position];
             }
         }
     }

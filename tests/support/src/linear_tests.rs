@@ -14,52 +14,55 @@
 use super::{Violation, check};
 use crate::history::{Action, Operation, Outcome};
 
-fn parse(text: &str) -> Vec<Operation> {
-    let operation = |line: &str| {
-        let [invoked, returned, what] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            panic!("{line}")
-        };
-        let body = what.trim_end_matches(['?', '!', '~', '0']);
-        let action = match (body.strip_prefix('+'), body.split_once('>')) {
-            (Some(value), _) => Action::Create {
-                value: value.into(),
-            },
-            (_, Some((expected, value))) => Action::Update {
-                expected: expected.into(),
-                value: value.into(),
-            },
-            _ => Action::Read,
-        };
-        let value = body
-            .trim_start_matches(['+', '='])
-            .rsplit('>')
-            .next()
-            .unwrap();
-        let outcome = match what.chars().last() {
-            Some('?') => Outcome::Unknown,
-            Some('!') => Outcome::Conflict,
-            Some('~') => Outcome::Refused,
-            Some('0') => Outcome::Absent,
-            _ if value == "-" => Outcome::Absent,
-            _ => Outcome::Done {
-                value: value.into(),
-                revision: 0,
-            },
-        };
-        Operation {
-            server: "s".into(),
-            key: "k".into(),
-            action,
-            invoked: invoked.parse().unwrap(),
-            returned: returned.parse().unwrap(),
-            outcome,
-        }
-    };
-    text.lines()
-        .map(str::trim)
-        .filter(|l| !l.is_empty())
-        .map(operation)
+fn parse(history: &str) -> Vec<Operation> {
+    let lines = history.lines().map(str::trim);
+    lines
+        .filter(|line| !line.is_empty())
+        .map(parse_operation)
         .collect()
+}
+
+fn parse_operation(line: &str) -> Operation {
+    let [invoked, returned, notation] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        panic!("{line}")
+    };
+    let body = notation.trim_end_matches(['?', '!', '~', '0']);
+    // `value` is the value that was written or read.
+    let (action, value) = if let Some(value) = body.strip_prefix('+') {
+        (
+            Action::Create {
+                value: value.into(),
+            },
+            value,
+        )
+    } else if let Some((expected, value)) = body.split_once('>') {
+        let update = Action::Update {
+            expected: expected.into(),
+            value: value.into(),
+        };
+        (update, value)
+    } else {
+        (Action::Read, body.trim_start_matches('='))
+    };
+    let outcome = match notation.chars().last() {
+        Some('?') => Outcome::Unknown,
+        Some('!') => Outcome::Conflict,
+        Some('~') => Outcome::Refused,
+        Some('0') => Outcome::Absent,
+        _ if value == "-" => Outcome::Absent,
+        _ => Outcome::Done {
+            value: value.into(),
+            revision: 0,
+        },
+    };
+    Operation {
+        server: "s".into(),
+        key: "k".into(),
+        action,
+        invoked: invoked.parse().unwrap(),
+        returned: returned.parse().unwrap(),
+        outcome,
+    }
 }
 
 #[test]
@@ -202,25 +205,27 @@ fn the_checker_agrees_with_a_brute_force_search() {
                 let begin = random.random_range(0..8);
                 let end = begin + random.random_range(0..6);
                 let value = |n: u32| ["a", "b", "c", "d", "e", "f"][n as usize];
-                let what = match random.random_range(0..4) {
+                let body = match random.random_range(0..4) {
                     0 => format!("+{}", value(i)),
                     1 => format!("{}>{}", value(random.random_range(0..count)), value(i)),
                     2 => format!("={}", value(random.random_range(0..count))),
                     _ => "=-".to_owned(),
                 };
-                let suffix = match (what.starts_with('='), random.random_range(0..6)) {
-                    (false, 0) => "?",
-                    (false, 1) => "!",
+                let is_write = !body.starts_with('=');
+                let suffix = match random.random_range(0..6) {
+                    0 if is_write => "?",
+                    1 if is_write => "!",
                     _ => "",
                 };
-                format!("{begin} {end} {what}{suffix}")
+                format!("{begin} {end} {body}{suffix}")
             })
             .collect();
         let operations = parse(&lines.join("\n"));
-        let expected = has_valid_order(&operations, &mut vec![], None);
-        assert_eq!(check(&operations).is_ok(), expected, "{lines:#?}");
-        if expected { good += 1 } else { bad += 1 }
+        let is_linearizable = has_valid_order(&operations, &mut vec![], None);
+        assert_eq!(check(&operations).is_ok(), is_linearizable, "{lines:#?}");
+        if is_linearizable { good += 1 } else { bad += 1 }
     }
+    // The sample must have plenty of histories of both kinds.
     assert!(good > 300 && bad > 300, "{good} good, {bad} bad");
 }
 
@@ -230,6 +235,7 @@ fn has_valid_order(operations: &[Operation], done: &mut Vec<usize>, state: Optio
     let remaining: Vec<usize> = (0..operations.len())
         .filter(|i| !done.contains(i))
         .collect();
+    // An operation with an unknown outcome need not have happened.
     if remaining
         .iter()
         .all(|i| operations[*i].outcome == Outcome::Unknown)
@@ -245,18 +251,20 @@ fn has_valid_order(operations: &[Operation], done: &mut Vec<usize>, state: Optio
         if remaining.iter().any(ended_before_it) {
             return false;
         }
-        let expected = match &next.action {
-            Action::Update { expected, .. } => Some(expected.as_str()),
-            _ => None,
+        // An update requires its expected value, and a create requires that there is none.
+        let precondition_holds = match &next.action {
+            Action::Update { expected, .. } => state == Some(expected.as_str()),
+            _ => state.is_none(),
         };
-        // `value()` is the value that a write tried to store, and `None` for a read.
-        let after = match (&next.outcome, next.value()) {
-            (Outcome::Unknown, Some(value)) if state == expected => Some(value),
+        // This is `None` for a read.
+        let value_to_write = next.value();
+        let after = match (&next.outcome, value_to_write) {
+            (Outcome::Unknown, Some(value)) if precondition_holds => Some(value),
             (Outcome::Unknown, _) => state,
-            (Outcome::Done { .. }, Some(value)) if state == expected => Some(value),
+            (Outcome::Done { .. }, Some(value)) if precondition_holds => Some(value),
             (Outcome::Done { value, .. }, None) if state == Some(value) => state,
             (Outcome::Absent, _) if state.is_none() => state,
-            (Outcome::Conflict, _) if state != expected => state,
+            (Outcome::Conflict, _) if !precondition_holds => state,
             _ => return false,
         };
         done.push(*i);
