@@ -4,6 +4,9 @@
 //! definition. `a.rs` and the files under `a/` are one module, so a cycle between `a.rs` and those
 //! files is allowed. A cycle is reported if it consists only of files under `a/`, or if it includes
 //! a file outside the module.
+//!
+//! `graph` builds the dependencies, with `defining_file` to resolve each path. `circles` then finds
+//! the cycles.
 
 use crate::paths::{SourcePath, paths_in};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +21,17 @@ const MAX_HOPS: u8 = 6;
 /// Returns the file that defines the item `path`, which is a Rust path that appears in `file`. For
 /// an item of another crate, returns `file` itself. `files` has the Rust paths that appear in each
 /// file.
+///
+/// Each recursive call enters one module, or follows one `use` and spends one of the `hops`. If the
+/// root has `pub use a::A as Exported`:
+///
+/// ```text
+/// file    path
+/// b       crate::Exported
+/// crate   Exported          not a module, so the `use` is followed
+/// crate   a::A
+/// a       A                 neither a module nor imported, so the result is `a`
+/// ```
 fn defining_file(
     files: &BTreeMap<&str, Vec<SourcePath<'_>>>,
     file: &str,
@@ -73,7 +87,11 @@ pub fn graph(texts: &BTreeMap<String, String>) -> Graph {
 fn reached<'a>(graph: &'a Graph, from: &str) -> BTreeSet<&'a String> {
     let (mut seen, mut next) = (BTreeSet::new(), Vec::from_iter(&graph[from]));
     while let Some(file) = next.pop() {
-        if let Some(further) = graph.get(file).filter(|_| seen.insert(file)) {
+        let Some(further) = graph.get(file) else {
+            continue;
+        };
+        let is_new = seen.insert(file);
+        if is_new {
             next.extend(further);
         }
     }
@@ -89,6 +107,7 @@ pub fn circles(graph: &Graph) -> Vec<Graph> {
         .collect();
     let mut found = Vec::new();
     for (file, others) in &reach {
+        // The component of `file` has the files that `file` reaches and that reach `file` in turn.
         let members: BTreeSet<String> = others
             .iter()
             .filter(|other| reach[*other].contains(file))
@@ -102,11 +121,11 @@ pub fn circles(graph: &Graph) -> Vec<Graph> {
             .iter()
             .map(|one| (one.clone(), &graph[one] & &members))
             .collect();
-        if members
+        let is_one_module = members
             .iter()
             .skip(1)
-            .all(|one| one.starts_with(&format!("{file}/")))
-        {
+            .all(|one| one.starts_with(&format!("{file}/")));
+        if is_one_module {
             // The component is `file` with its submodules. Search the submodules alone.
             circle.remove(*file);
             found.extend(circles(&circle));

@@ -7,20 +7,27 @@
 
 use std::collections::BTreeMap;
 
-/// Each row has a label for messages, a part of the symbol that occurs exactly once per compiled
-/// copy, and the number of copies allowed per type. Four encoders are allowed: one to bytes, one to
-/// `Value`, and a second copy of both, which serde_json compiles for raw values.
-const INSTANCES: [(&str, &str, usize); 2] = [
-    (
-        "decoders",
-        "::Visitor as serde_core::de::Visitor>::visit_map::<",
-        1,
-    ),
-    (
-        "encoders",
-        " as serde_core::ser::Serialize>::serialize::<",
-        4,
-    ),
+/// A generic function of serde, and how often it may be compiled for one type.
+struct Rule {
+    /// The name of the copies in messages.
+    label: &'static str,
+    /// A part of the symbol of each copy.
+    symbol_part: &'static str,
+    max_copies: usize,
+}
+
+const RULES: [Rule; 2] = [
+    Rule {
+        label: "decoders",
+        symbol_part: "::Visitor as serde_core::de::Visitor>::visit_map::<",
+        max_copies: 1,
+    },
+    Rule {
+        label: "encoders",
+        symbol_part: " as serde_core::ser::Serialize>::serialize::<",
+        // One encodes to bytes and one to `Value`. serde_json compiles both again for raw values.
+        max_copies: 4,
+    },
 ];
 
 /// Small types that the scheduler's configuration file embeds. They are exempt from the check.
@@ -34,26 +41,32 @@ const IN_CONFIGURATION: [&str; 4] = [
 /// Returns a message for each type that has too many copies among the demangled `symbols`. Also
 /// returns a message if no decoder or no encoder is found at all.
 pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String> {
-    let mut found = Vec::new();
-    for (label, function, allowed) in INSTANCES {
+    let mut messages = Vec::new();
+    for Rule {
+        label,
+        symbol_part,
+        max_copies,
+    } in RULES
+    {
         let mut counts = BTreeMap::<&str, usize>::new();
         // Skip closures. Their symbols end with `}`, whereas a generic function's ends with `>`.
-        let is_instance = |symbol: &&str| symbol.ends_with('>') && symbol.contains(function);
-        for symbol in symbols.clone().filter(is_instance) {
+        let is_copy = |symbol: &&str| symbol.ends_with('>') && symbol.contains(symbol_part);
+        for symbol in symbols.clone().filter(is_copy) {
+            // A symbol begins with the type, as in `<TYPE as Trait>::function`.
             let ty = symbol.trim_start_matches('<').split(' ').next();
             if let Some(ty) = ty.filter(|ty| is_checked(ty)) {
                 *counts.entry(ty).or_default() += 1;
             }
         }
         if counts.is_empty() {
-            found.push(format!(
+            messages.push(format!(
                 "no {label} found: is the program stripped or optimized?"
             ));
         }
-        let copies = counts.into_iter().filter(|(_, count)| *count > allowed);
-        found.extend(copies.map(|(ty, count)| format!("{ty} has {count} {label}")));
+        let excessive = counts.into_iter().filter(|(_, count)| *count > max_copies);
+        messages.extend(excessive.map(|(ty, count)| format!("{ty} has {count} {label}")));
     }
-    found
+    messages
 }
 
 fn is_checked(ty: &str) -> bool {
@@ -73,11 +86,12 @@ mod tests {
         let encoder = "<k8s_openapi::api::Pod as serde_core::ser::Serialize>::serialize::<S>";
         let check = |symbols: &[&str]| surplus(symbols.iter().copied());
         let closure = format!("{decoder}::{{closure#0}}");
-        assert_eq!(check(&[decoder, &closure, encoder, encoder]), [""; 0]);
+        assert!(check(&[decoder, &closure, encoder, encoder]).is_empty());
         assert_eq!(
             check(&[decoder, decoder, encoder]),
             ["k8s_openapi::api::Pod has 2 decoders"]
         );
+        // Without symbols, both the decoders and the encoders are reported as missing.
         assert_eq!(check(&[]).len(), 2);
     }
 }

@@ -10,7 +10,7 @@ pub mod words;
 /// The files that may spawn tasks, besides those named `spawn.rs` or `main.rs`.
 const SPAWNERS: &str = include_str!("../spawners.txt");
 
-/// Returns the file's violations of the rules. Each has its line number, counted from 1, and a
+/// Returns a complaint for each rule that the file breaks: the line number, counted from 1, and a
 /// message that says what to do.
 pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
@@ -47,14 +47,13 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
             "open with `//!`: what the file is for and what it must never do".into(),
         ));
     }
-    let tests_from = lines
-        .iter()
-        .position(|l| l.trim() == "#[cfg(test)]")
-        .unwrap_or(lines.len());
     if is_test(path, name) {
         return found;
     }
-    for (i, line) in lines.iter().enumerate().take(tests_from) {
+    let product_lines = lines
+        .iter()
+        .take_while(|line| line.trim() != "#[cfg(test)]");
+    for (i, line) in product_lines.enumerate() {
         let code = line.trim_start();
         if code.starts_with("//") {
             continue;
@@ -89,14 +88,14 @@ fn check_line(path: &str, name: &str, code: &str, mut complain: impl FnMut(&str)
     if code.contains("println!(") && !path.starts_with("deploy/") && name != "build.rs" {
         complain("libraries log with `tracing`; only the program prints");
     }
-    let readers = [
+    let kube_yaml_readers = [
         "Kubeconfig::read",
         "Kubeconfig::from_yaml",
         "Kubeconfig::from_env",
         "Config::infer",
         "Config::from_kubeconfig",
     ];
-    if readers.iter().any(|reader| code.contains(reader)) {
+    if kube_yaml_readers.iter().any(|reader| code.contains(reader)) {
         complain("this reads YAML with kube's parser: use `caravel_yaml`");
     }
     let spawns = [
@@ -115,14 +114,15 @@ fn check_line(path: &str, name: &str, code: &str, mut complain: impl FnMut(&str)
         && code
             .split([':', '{', '}', ',', ';', ' '])
             .any(|word| word == "spawn");
-    if (spawns || imports_spawn)
-        && !matches!(name, "spawn.rs" | "main.rs")
-        && !SPAWNERS.lines().any(|file| file == path)
-    {
+    if (spawns || imports_spawn) && !may_spawn(path, name) {
         complain(
             "tasks are started in `spawn.rs` or a file of `spawners.txt`, where their owner and end can be seen",
         );
     }
+}
+
+fn may_spawn(path: &str, name: &str) -> bool {
+    matches!(name, "spawn.rs" | "main.rs") || SPAWNERS.lines().any(|file| file == path)
 }
 
 #[cfg(test)]

@@ -35,12 +35,14 @@ impl Page {
         }
         // Every second piece between backticks is a code span.
         let prose: String = line.split('`').step_by(2).collect();
-        let targets = prose
-            .split("](")
-            .skip(1)
-            .filter_map(|rest| Some(rest.split_once(')')?.0))
-            .filter(|target| !target.contains(':'));
-        self.links.extend(targets.map(str::to_owned));
+        // A link is written `[text](target)`, so every piece but the first begins with a target.
+        for piece in prose.split("](").skip(1) {
+            if let Some((target, _)) = piece.split_once(')')
+                && !target.contains(':')
+            {
+                self.links.push(target.to_owned());
+            }
+        }
     }
 
     /// A repeated heading gets the suffix `-1`, then `-2`.
@@ -49,10 +51,11 @@ impl Page {
         slug.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
         let mut anchor = slug.clone();
         let mut repeats = 0;
-        while !self.anchors.insert(anchor) {
+        while self.anchors.contains(&anchor) {
             repeats += 1;
             anchor = format!("{slug}-{repeats}");
         }
+        self.anchors.insert(anchor);
     }
 }
 

@@ -1,5 +1,12 @@
 //! Finds the paths, such as `std::io::Error`, that occur in a Rust source file. Comments, literals
 //! and `#[cfg(test)]` items are skipped.
+//!
+//! `paths_in` splits the text with `tokens`, and calls `read_tree` wherever a path starts:
+//!
+//! ```text
+//! pub use a::{b, c::d as e};   a::b (bound as b) and a::c::d (bound as e), both exported
+//! x::f(y)                      x::f
+//! ```
 
 /// One path in the source. A group such as `a::{b, c}` is expanded to one path per member.
 pub struct SourcePath<'a> {
@@ -10,7 +17,7 @@ pub struct SourcePath<'a> {
     pub exported: bool,
 }
 
-fn is_word(letter: char) -> bool {
+fn is_word_character(letter: char) -> bool {
     letter.is_alphanumeric() || letter == '_'
 }
 
@@ -21,6 +28,7 @@ fn comment_or_literal_length(text: &str) -> Option<usize> {
         let at = text.get(from..).and_then(|rest| rest.find(end));
         Some(at.map_or(text.len(), |at| from + at + end.len()))
     };
+    // A raw string ends with a quote and as many `#` as it began with.
     if let Some(raw) = text.strip_prefix("br").or(text.strip_prefix('r')) {
         let rest = raw.trim_start_matches('#');
         if rest.starts_with('"') {
@@ -31,8 +39,10 @@ fn comment_or_literal_length(text: &str) -> Option<usize> {
     match text.as_bytes() {
         [b'/', b'/', ..] => offset_after(2, "\n"),
         [b'/', b'*', ..] => offset_after(2, "*/"),
+        // These two arms match a character literal, with and without an escape, but not a lifetime.
         [b'\'', b'\\', ..] => offset_after(3, "'"),
         [b'\'', _, b'\'', ..] => Some(3),
+        // In a string, a backslash hides the byte after it.
         [b'"', rest @ ..] => {
             let mut at = 0;
             while *rest.get(at)? != b'"' {
@@ -58,7 +68,9 @@ pub fn tokens(mut text: &str) -> Vec<&str> {
             continue;
         }
         let length = match first {
-            _ if is_word(first) => text.find(|letter| !is_word(letter)).unwrap_or(text.len()),
+            _ if is_word_character(first) => text
+                .find(|letter| !is_word_character(letter))
+                .unwrap_or(text.len()),
             _ if text.starts_with("::") => 2,
             _ => first.len_utf8(),
         };
@@ -83,17 +95,19 @@ fn after_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
 
 /// Consumes one path or `use` tree from the start of `rest`. `path` is the prefix read so far.
 /// Returns each full path with its name, which is its `as` alias or else its last segment.
-fn tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>, &'a str)> {
+fn read_tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>, &'a str)> {
     while let Some(&token) = rest.split_off_first() {
+        // A group: read each member with the same prefix, and then consume the closing brace.
         if token == "{" {
             let mut found = Vec::new();
             while !matches!(rest, [] | ["}", ..]) {
-                found.extend(tree(rest, path.clone()));
+                found.extend(read_tree(rest, path.clone()));
                 *rest = rest.strip_prefix(&[","]).unwrap_or(rest);
             }
-            rest.split_off_first();
+            *rest = rest.strip_prefix(&["}"]).unwrap_or(rest);
             return found;
         }
+        // `self` adds no segment, so `a::{self}` is the path `a`.
         if token != "self" {
             path.push(token);
         }
@@ -110,37 +124,46 @@ fn tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>,
     vec![(path, name)]
 }
 
+/// Where a path occurs.
+#[derive(PartialEq)]
+enum Place {
+    Use,
+    PubUse,
+    ExpressionOrType,
+}
+
 /// Returns every path in the source file `text`, in order.
 pub fn paths_in(text: &str) -> Vec<SourcePath<'_>> {
     let tokens = tokens(text);
     let (mut rest, mut found) = (&tokens[..], Vec::new());
     loop {
-        let (is_use, exported);
-        (rest, is_use, exported) = match rest {
+        let (start, place) = match rest {
             [] => return found,
             ["#", "[", "cfg", "(", "test", ")", "]", item @ ..] => {
                 rest = after_item(item);
                 continue;
             }
             ["pub", "use", path @ ..] | ["pub", "(", _, ")", "use", path @ ..] => {
-                (path, true, true)
+                (path, Place::PubUse)
             }
-            ["use", path @ ..] => (path, true, false),
-            [word, "::", ..] if word.starts_with(is_word) => (rest, false, false),
+            ["use", path @ ..] => (path, Place::Use),
+            [word, "::", ..] if word.starts_with(is_word_character) => {
+                (rest, Place::ExpressionOrType)
+            }
             // No path starts here. After `pub(in`, `.` or `::`, skip the next token too.
             ["pub", "(", "in", _, after @ ..] | ["." | "::", _, after @ ..] | [_, after @ ..] => {
                 rest = after;
                 continue;
             }
         };
-        found.extend(
-            tree(&mut rest, Vec::new())
-                .into_iter()
-                .map(|(segments, name)| SourcePath {
-                    segments,
-                    bound_as: is_use.then_some(name),
-                    exported,
-                }),
-        );
+        rest = start;
+        for (segments, name) in read_tree(&mut rest, Vec::new()) {
+            let is_imported = place != Place::ExpressionOrType;
+            found.push(SourcePath {
+                segments,
+                bound_as: is_imported.then_some(name),
+                exported: place == Place::PubUse,
+            });
+        }
     }
 }

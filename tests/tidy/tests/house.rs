@@ -12,7 +12,7 @@ fn workspace_root() -> PathBuf {
         .unwrap()
 }
 
-fn manifest(dir: &str) -> toml::Table {
+fn read_manifest(dir: &str) -> toml::Table {
     read_to_string(workspace_root().join(dir).join("Cargo.toml"))
         .unwrap()
         .parse()
@@ -20,14 +20,14 @@ fn manifest(dir: &str) -> toml::Table {
 }
 
 fn members() -> BTreeSet<String> {
-    manifest("")["workspace"]["members"]
+    read_manifest("")["workspace"]["members"]
         .clone()
         .try_into()
         .unwrap()
 }
 
 /// The text of each Rust file under `dir`. The key is the file's relative path, without `.rs`.
-fn texts(dir: &Path) -> BTreeMap<String, String> {
+fn read_texts(dir: &Path) -> BTreeMap<String, String> {
     let mut files = Vec::new();
     collect_rust_files(dir, &mut files);
     let read = |file: &PathBuf| {
@@ -40,7 +40,7 @@ fn texts(dir: &Path) -> BTreeMap<String, String> {
 /// The text of a crate's files, without its tests. The key of `lib.rs` or `main.rs` is
 /// [`circles::ROOT`].
 fn non_test_texts(member: &str) -> BTreeMap<String, String> {
-    let mut texts = texts(&workspace_root().join(member).join("src"));
+    let mut texts = read_texts(&workspace_root().join(member).join("src"));
     texts.retain(|file, _| !file.ends_with("tests") && !file.contains("tests/"));
     let root = texts.remove("lib").or_else(|| texts.remove("main"));
     texts.insert(circles::ROOT.into(), root.unwrap_or_default());
@@ -92,7 +92,7 @@ fn every_source_file_follows_the_style_rules() {
     );
 }
 
-/// `a.rs` and the folder `a/` are one module.
+/// Only files are counted, because the folder `a/` belongs to the module `a.rs`.
 #[test]
 fn no_folder_has_more_than_twenty_modules() {
     let mut files = Vec::new();
@@ -117,43 +117,55 @@ const CIRCLES_HEAD: &str = "\
 /// a subset of one that `circles.txt` lists.
 #[test]
 fn there_are_no_new_import_circles() {
-    let list = workspace_root().join("tests/tidy/circles.txt");
-    let known = read_to_string(&list).unwrap();
-    let (mut all, mut new) = (CIRCLES_HEAD.to_owned(), String::new());
+    let list_path = workspace_root().join("tests/tidy/circles.txt");
+    let old_list = read_to_string(&list_path).unwrap();
+    let mut rewritten_list = CIRCLES_HEAD.to_owned();
+    let mut new_circles = String::new();
     for member in members() {
         let texts = non_test_texts(&member);
         for circle in circles::circles(&circles::graph(&texts)) {
-            let start = format!("{member}: ");
-            let line = format!(
-                "{start}{}\n",
-                Vec::from_iter(circle.keys().cloned()).join(" ")
-            );
+            let files = Vec::from_iter(circle.keys().cloned());
+            let line = format!("{member}: {}\n", files.join(" "));
             print!("{line}");
             for (file, others) in &circle {
                 println!("    {file} -> {others:?}");
             }
-            let covers = |files: &str| {
-                circle
-                    .keys()
-                    .all(|file| files.split(' ').any(|listed| listed == file))
-            };
-            if !known
-                .lines()
-                .filter_map(|line| line.strip_prefix(&start))
-                .any(covers)
-            {
-                new += &line;
+            if !is_tolerated(&old_list, &member, &files) {
+                new_circles += &line;
             }
-            all += &line;
+            rewritten_list += &line;
         }
     }
     if std::env::var("CIRCLES").is_ok_and(|verb| verb == "write") {
-        return std::fs::write(list, all).unwrap();
+        std::fs::write(list_path, rewritten_list).unwrap();
+        return;
     }
     assert!(
-        new.is_empty(),
-        "import circles that tests/tidy/circles.txt lacks; move what the files share to a lower file:\n{new}"
+        new_circles.is_empty(),
+        "import circles that tests/tidy/circles.txt lacks; move what the files share to a lower file:\n{new_circles}"
     );
+}
+
+/// Whether one line of `list` has all these `files` of the crate `member`.
+fn is_tolerated(list: &str, member: &str, files: &[String]) -> bool {
+    let prefix = format!("{member}: ");
+    let mut lines_of_member = list.lines().filter_map(|line| line.strip_prefix(&prefix));
+    lines_of_member.any(|line| {
+        let listed = Vec::from_iter(line.split(' '));
+        files.iter().all(|file| listed.contains(&file.as_str()))
+    })
+}
+
+/// The dependencies in `package.metadata.cargo-machete.ignored`.
+fn ignored_dependencies(manifest: &toml::Table) -> Vec<String> {
+    let list = manifest["package"]
+        .get("metadata")
+        .and_then(|metadata| metadata.get("cargo-machete"))
+        .and_then(|machete| machete.get("ignored"));
+    match list {
+        Some(list) => list.clone().try_into().unwrap(),
+        None => Vec::new(),
+    }
 }
 
 /// A dependency that only generated code names, or that only enables a feature, must be listed as
@@ -161,14 +173,16 @@ fn there_are_no_new_import_circles() {
 #[test]
 fn every_dependency_is_used() {
     let keys = |table: &toml::Value| Vec::from_iter(table.as_table().unwrap().keys().cloned());
-    let mut unused_in_workspace = keys(&manifest("")["workspace"]["dependencies"]);
+    let mut unused_in_workspace = keys(&read_manifest("")["workspace"]["dependencies"]);
     let mut unused = Vec::new();
     for member in members() {
-        let (manifest, texts) = (manifest(&member), texts(&workspace_root().join(&member)));
+        let manifest = read_manifest(&member);
+        let texts = read_texts(&workspace_root().join(&member));
         let tokens: Vec<&str> = texts
             .values()
             .flat_map(|text| paths::tokens(text))
             .collect();
+        // A crate counts as used if its name follows `use` or precedes `::`.
         let used: BTreeSet<&str> = tokens
             .windows(3)
             .filter_map(|window| match window {
@@ -176,11 +190,7 @@ fn every_dependency_is_used() {
                 _ => None,
             })
             .collect();
-        let ignored = ["metadata", "cargo-machete", "ignored"]
-            .iter()
-            .try_fold(&manifest["package"], |table, key| table.get(key));
-        let ignored: Vec<String> =
-            ignored.map_or(Vec::new(), |list| list.clone().try_into().unwrap());
+        let ignored = ignored_dependencies(&manifest);
         let tables = ["dependencies", "dev-dependencies", "build-dependencies"];
         for name in tables
             .iter()
@@ -211,33 +221,27 @@ const LAYERS: [&str; 6] = ["proto", "metrics", "control", "node", "deploy", "tes
 
 #[test]
 fn dependencies_between_folders_point_one_way() {
-    let layer = |path: &str| {
+    let layer_of = |path: &str| {
         let is_inside = |folder: &&str| Path::new(path).starts_with(folder);
         let layer = LAYERS.iter().position(is_inside);
         layer.unwrap_or_else(|| panic!("{path} is in none of {LAYERS:?}"))
     };
-    let paths: BTreeMap<String, String> = members()
-        .into_iter()
-        .map(|path| {
-            (
-                manifest(&path)["package"]["name"]
-                    .as_str()
-                    .unwrap()
-                    .to_owned(),
-                path,
-            )
-        })
-        .collect();
+    let mut member_by_name: BTreeMap<String, String> = BTreeMap::new();
+    for member in members() {
+        let manifest = read_manifest(&member);
+        let name = manifest["package"]["name"].as_str().unwrap();
+        member_by_name.insert(name.to_owned(), member);
+    }
     let mut upward = Vec::new();
-    for member in paths.values() {
-        let manifest = manifest(member);
+    for member in member_by_name.values() {
+        let manifest = read_manifest(member);
         let dependencies = ["dependencies", "build-dependencies"]
             .into_iter()
             .filter_map(|table| manifest.get(table)?.as_table())
             .flat_map(toml::Table::keys)
-            .filter_map(|name| paths.get(name));
+            .filter_map(|name| member_by_name.get(name));
         for dependency in dependencies {
-            if layer(dependency) > layer(member) {
+            if layer_of(dependency) > layer_of(member) {
                 upward.push(format!("{member} depends on {dependency}"));
             }
         }
@@ -254,7 +258,7 @@ fn dependencies_between_folders_point_one_way() {
 /// existing Rust tests, or scripts in `tests/e2e`.
 #[test]
 fn every_documented_limit_names_an_existing_test() {
-    let code: String = texts(&workspace_root()).into_values().collect();
+    let code: String = read_texts(&workspace_root()).into_values().collect();
     let folders = std::fs::read_dir(workspace_root().join("tests/e2e")).unwrap();
     let folders: Vec<PathBuf> = folders.map(|entry| entry.unwrap().path()).collect();
     let exists = |name: &str| {
@@ -267,8 +271,9 @@ fn every_documented_limit_names_an_existing_test() {
         .lines()
         .filter(|line| line.starts_with("| ") && !line.ends_with("| Test |"));
     for row in rows {
-        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
-        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+        let last_cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
+        // The names are in backticks, so every second part is a name.
+        let names: Vec<&str> = last_cell.split('`').skip(1).step_by(2).collect();
         assert!(
             !names.is_empty() && names.into_iter().all(exists),
             "docs/project/pools.md names no existing test: {row}"
@@ -284,17 +289,17 @@ fn only_caravel_yaml_depends_on_a_yaml_parser() {
         .iter()
         .filter(|member| *member != "proto/wire/yaml")
     {
-        let manifest = manifest(member);
+        let manifest = read_manifest(member);
         let tables = ["dependencies", "dev-dependencies", "build-dependencies"];
         let tables = tables
             .iter()
             .filter_map(|table| manifest.get(*table)?.as_table());
         for name in tables.flat_map(toml::Table::keys) {
-            let parser = ["yaml", "yml", "saphyr", "granit", "norway"]
+            let is_parser = ["yaml", "yml", "saphyr", "granit", "norway"]
                 .iter()
                 .any(|word| name.contains(word));
             assert!(
-                !parser || name == "caravel-yaml",
+                !is_parser || name == "caravel-yaml",
                 "{member} depends on {name}: use caravel-yaml"
             );
         }
@@ -337,12 +342,8 @@ fn error_messages_do_not_repeat_their_cause() {
         "deploy/diagnostics",
     ] {
         for (file, text) in non_test_texts(member) {
-            if text
-                .split("\nmod tests {")
-                .next()
-                .unwrap()
-                .contains("{error:#}")
-            {
+            let before_tests = text.split("\nmod tests {").next().unwrap();
+            if before_tests.contains("{error:#}") {
                 offenders.push(format!("{member}/src/{file}.rs"));
             }
         }
@@ -355,27 +356,41 @@ fn error_messages_do_not_repeat_their_cause() {
 
 /// Whether a `Result` in the code has text as its error type.
 fn has_text_error(code: &str) -> bool {
+    // Remove arrows, whose `>` is not a bracket, as well as `'static`, whitespace and trailing
+    // commas.
     let code = code.replace("->", "").replace("'static", "");
     let code = String::from_iter(code.split_whitespace()).replace(",>", ">");
-    code.match_indices("Result<").any(|(at, start)| {
-        let (arguments, mut depth) = (&code[at + start.len()..], 0);
-        for (at, character) in arguments.char_indices() {
-            match character {
-                '<' | '(' | '[' => depth += 1,
-                '>' if depth == 0 => break,
-                '>' | ')' | ']' => depth -= 1,
-                ',' if depth == 0 => {
-                    let is_error = |text: &&str| arguments[at + 1..].starts_with(text);
-                    return ["String>", "&str>", "Cow<"].iter().any(is_error);
-                }
-                _ => {}
-            }
-        }
-        false
+    code.match_indices("Result<").any(|(offset, opening)| {
+        let arguments = &code[offset + opening.len()..];
+        from_second_argument(arguments).is_some_and(|error_type| {
+            ["String>", "&str>", "Cow<"]
+                .iter()
+                .any(|text_type| error_type.starts_with(*text_type))
+        })
     })
 }
 
-/// Whether other crates can name `item` of the file: each module on the way is public, or re-exports that name.
+/// Skips the first of a list of type arguments, and returns the code after its comma.
+fn from_second_argument(arguments: &str) -> Option<&str> {
+    let mut depth = 0;
+    for (offset, character) in arguments.char_indices() {
+        match character {
+            '<' | '(' | '[' => depth += 1,
+            '>' if depth == 0 => break,
+            '>' | ')' | ']' => depth -= 1,
+            ',' if depth == 0 => return Some(&arguments[offset + 1..]),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Whether other crates can name `item`, which is defined or re-exported in `file`. For the file
+/// `a/b`, one of these must hold:
+///
+/// - `a` has `pub mod b;`, and `a` is itself reachable from other crates.
+/// - An ancestor has a `pub use` of `b::item`, or of the public module `b`, and that ancestor is
+///   itself reachable.
 fn is_exported(texts: &BTreeMap<String, String>, file: &str, item: &str) -> bool {
     if file == circles::ROOT {
         return true;
@@ -385,27 +400,74 @@ fn is_exported(texts: &BTreeMap<String, String>, file: &str, item: &str) -> bool
     let is_public = texts
         .get(parent)
         .is_some_and(|text| text.contains(&declaration));
-    let re_exports = |ancestor: &str| {
-        let mut uses = texts[ancestor].split("\npub use ").skip(1);
-        uses.any(|rest| {
-            let words = identifiers(rest.split(';').next().unwrap());
+    if is_public && is_exported(texts, parent, item) {
+        return true;
+    }
+    for (other, text) in texts {
+        let is_ancestor = other == circles::ROOT || file.starts_with(&format!("{other}/"));
+        if !is_ancestor {
+            continue;
+        }
+        for after_pub_use in text.split("\npub use ").skip(1) {
+            let words = identifiers(after_pub_use.split(';').next().unwrap());
             let names_item = words.contains(&item) && words.contains(&module);
-            (names_item || (is_public && words.last() == Some(&module)))
-                && is_exported(texts, ancestor, item)
-        })
-    };
-    let is_ancestor =
-        |other: &&String| *other == circles::ROOT || file.starts_with(&format!("{other}/"));
-    (is_public && is_exported(texts, parent, item))
-        || texts
-            .keys()
-            .filter(is_ancestor)
-            .any(|ancestor| re_exports(ancestor))
+            let names_module = is_public && words.last() == Some(&module);
+            if (names_item || names_module) && is_exported(texts, other, item) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 fn identifiers(code: &str) -> Vec<&str> {
     let words = code.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     words.filter(|word| !word.is_empty()).collect()
+}
+
+/// The name of the public function or associated type that begins on `line`, if it has text as its
+/// error type. `code` is the rest of the file, from the start of that line.
+fn item_with_text_error<'a>(line: &'a str, code: &str) -> Option<&'a str> {
+    // A signature can span several lines.
+    let signature = code.split(['{', '=']).next().unwrap();
+    let words = identifiers(line);
+    match words[..] {
+        ["pub", "fn", name, ..] | ["pub", "async" | "const", "fn", name, ..] => {
+            has_text_error(signature).then_some(name)
+        }
+        ["type", name @ ("Err" | "Error"), "String"]
+        | ["type", name @ ("Err" | "Error"), "static", "str"] => Some(name),
+        _ => None,
+    }
+}
+
+/// The lines of `file` that begin an exported item with text as its error type.
+fn exported_text_errors<'a>(texts: &'a BTreeMap<String, String>, file: &str) -> Vec<&'a str> {
+    let mut found = Vec::new();
+    // The names in the header of the current `impl` block. It is empty outside such a block.
+    let mut impl_header = Vec::new();
+    let mut rest = texts[file].as_str();
+    while let Some((line, after)) = rest.split_once('\n') {
+        if line.starts_with("impl") {
+            impl_header = identifiers(line);
+        } else if line == "}" {
+            impl_header.clear();
+        }
+        if let Some(item) = item_with_text_error(line, rest) {
+            let leaves_crate = if impl_header.is_empty() {
+                is_exported(texts, file, item)
+            } else {
+                impl_header
+                    .iter()
+                    .any(|name| is_exported(texts, file, name))
+            };
+            if leaves_crate {
+                found.push(line.trim());
+            }
+        }
+        rest = after;
+    }
+    found
 }
 
 /// A public function, a public method, or an implementation of `FromStr` or `TryFrom` must not have
@@ -425,39 +487,9 @@ fn errors_that_leave_a_crate_are_typed() {
             continue;
         }
         let texts = non_test_texts(&member);
-        for (file, text) in &texts {
-            // The names in the header of the current `impl` block.
-            let (mut owners, mut rest) = (Vec::new(), text.as_str());
-            while let Some((line, after)) = rest.split_once('\n') {
-                let code = rest.trim_start_matches(' ');
-                if line.starts_with("impl") {
-                    owners = identifiers(line);
-                } else if line == "}" {
-                    owners.clear();
-                }
-                let head = code.split(['{', '=']).next().unwrap();
-                let words = identifiers(line);
-                let item = match words[..] {
-                    ["pub", "fn", name, ..] | ["pub", "async" | "const", "fn", name, ..]
-                        if has_text_error(head) =>
-                    {
-                        Some(name)
-                    }
-                    ["type", name @ ("Err" | "Error"), "String"]
-                    | ["type", name @ ("Err" | "Error"), "static", "str"] => Some(name),
-                    _ => None,
-                };
-                if let Some(item) = item {
-                    let names = if owners.is_empty() {
-                        &[item]
-                    } else {
-                        &owners[..]
-                    };
-                    if names.iter().any(|name| is_exported(&texts, file, name)) {
-                        offenders.push(format!("{member}/src/{file}.rs: {}", line.trim()));
-                    }
-                }
-                rest = after;
+        for file in texts.keys() {
+            for line in exported_text_errors(&texts, file) {
+                offenders.push(format!("{member}/src/{file}.rs: {line}"));
             }
         }
     }
