@@ -312,7 +312,7 @@ impl Authenticator {
     }
 
     fn now(&self) -> u64 {
-        caravel_api::clock::system()
+        caravel_api::clock::trusted()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs()

@@ -90,12 +90,12 @@ impl AuthorityPem {
 
 #[derive(Debug)]
 pub struct Authority {
-    cas: watch::Sender<Arc<Cas>>,
+    cas: watch::Sender<Arc<SigningKeys>>,
 }
 
 /// A snapshot of both CAs and the token key.
 #[derive(Debug)]
-pub struct Cas {
+pub struct SigningKeys {
     /// The cluster CA, with the certificates of the CAs that it has replaced.
     pub cluster: Lineage,
     pub front_proxy: Lineage,
@@ -104,7 +104,7 @@ pub struct Cas {
     pub(crate) inherited_clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-impl Cas {
+impl SigningKeys {
     fn load(
         pem: &AuthorityPem,
         issuer: &str,
@@ -169,7 +169,7 @@ impl Authority {
             let ca = Ca::create(name, now)?;
             Ok(Lineage::new(ca.into(), Predecessors::default())?)
         };
-        let cas = Cas {
+        let cas = SigningKeys {
             cluster: new_lineage(CLUSTER_CA)?,
             front_proxy: new_lineage(FRONT_PROXY_CA)?,
             tokens: Tokens::create(issuer)?.into(),
@@ -183,7 +183,7 @@ impl Authority {
     /// Creates the keys of a cluster that succeeds a k3s or kubeadm cluster in a migration. The old
     /// cluster's server CA cross-signs the new cluster CA, so that existing clients trust it. The
     /// old CA's key is not kept (ADR 103).
-    pub fn succeed(
+    pub fn create_successor(
         old_cert: &str,
         old_key: &str,
         inherited: Inherited,
@@ -214,7 +214,9 @@ impl Authority {
 
     pub fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
         Ok(Self {
-            cas: watch::Sender::new(Cas::load(pem, issuer, IssuerConfig::default())?.into()),
+            cas: watch::Sender::new(
+                SigningKeys::load(pem, issuer, IssuerConfig::default())?.into(),
+            ),
         })
     }
 
@@ -292,17 +294,17 @@ impl Authority {
     }
 
     fn reload(&self, pem: &AuthorityPem, config: IssuerConfig) -> Result<(), AuthorityError> {
-        let cas = Cas::load(pem, &self.tokens().default_issuer, config)?;
+        let cas = SigningKeys::load(pem, &self.tokens().default_issuer, config)?;
         self.cas.send_replace(cas.into());
         Ok(())
     }
 
-    pub fn cas(&self) -> Arc<Cas> {
+    pub fn cas(&self) -> Arc<SigningKeys> {
         self.cas.borrow().clone()
     }
 
     /// A receiver that is notified at each step of a rotation.
-    pub fn changes(&self) -> watch::Receiver<Arc<Cas>> {
+    pub fn changes(&self) -> watch::Receiver<Arc<SigningKeys>> {
         self.cas.subscribe()
     }
 
@@ -332,12 +334,12 @@ impl Authority {
 
     /// Verifies users' certificates.
     pub fn client_verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        self.cas.borrow().cluster.clients.clone()
+        self.cas.borrow().cluster.client_verifier.clone()
     }
 
     /// Verifies the certificates of front proxies.
     pub fn front_proxy_verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        self.cas.borrow().front_proxy.clients.clone()
+        self.cas.borrow().front_proxy.client_verifier.clone()
     }
 
     pub fn tokens(&self) -> Arc<Tokens> {

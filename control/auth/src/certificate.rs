@@ -337,7 +337,7 @@ fn set_validity_and_serial(
         NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
         // After the wall clock was set back, the caller's `now` can stay ahead of that clock for a
         // while. The certificate must still be valid immediately, so use the earlier of the two.
-        NotBefore::Recent => (now.min(caravel_api::clock::system()) - SKEW).into(),
+        NotBefore::Recent => (now.min(caravel_api::clock::trusted()) - SKEW).into(),
     };
     params.not_after = (now + ttl).into();
     let mut serial: [u8; 16] = caravel_host::random::value();

@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     /// All decodable objects of a [`Small`] kind, in one namespace or in all namespaces.
-    pub fn small<K: Small>(
+    pub fn list_small_kind<K: Small>(
         &self,
         namespace: Option<&str>,
     ) -> impl Iterator<Item = Arc<K>> + use<'_, K> {

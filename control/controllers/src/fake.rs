@@ -348,7 +348,7 @@ impl Executor for FakeExecutor {
                     resource_type: resource_type.into(),
                     namespace: String::new(),
                     object: volume.into(),
-                    note: None,
+                    events: None,
                 };
                 self.apply(epoch, identity, create).await
             }

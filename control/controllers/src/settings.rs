@@ -58,7 +58,7 @@ pub struct Settings {
     /// off).
     pub local_storage: bool,
     /// The group versions that the API server serves without storing objects: the metrics APIs.
-    pub answered: Vec<(&'static str, &'static str)>,
+    pub metrics_apis: Vec<(&'static str, &'static str)>,
     /// The metrics of the work queues.
     pub queues: QueueMetrics,
     pub metrics: Arc<Metrics>,
@@ -116,7 +116,7 @@ impl Default for Settings {
             acme: false,
             load_balancer: None,
             local_storage: true,
-            answered: Vec::new(),
+            metrics_apis: Vec::new(),
             queues: QueueMetrics::default(),
             metrics: Arc::default(),
             busy_pods: Arc::default(),

@@ -14,7 +14,7 @@ use caravel_apiserver::Body;
 use caravel_apiserver::extra::{Handler, Mount, Request, stream_response, too_many_requests};
 use caravel_exporter::prometheus::IntCounterVec;
 use caravel_exporter::{Families, MetricsError, Registry};
-use caravel_feed::{Delivery, Kind, MEDIA_TYPE, PATH, SINCE};
+use caravel_feed::{Kind, MEDIA_TYPE, OutgoingBatch, PATH, SINCE};
 use caravel_store::Store;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -43,7 +43,7 @@ const MIN_LIFETIME_SECONDS: u64 = 1800;
 struct Stream {
     dispatcher: Arc<Dispatcher>,
     /// The batch that is being sent.
-    delivery: Delivery,
+    delivery: OutgoingBatch,
     slot: Option<Slot>,
     /// The dispatcher counts this stream as open until this value is dropped.
     _subscription: Arc<CancellationToken>,

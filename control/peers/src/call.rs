@@ -63,7 +63,7 @@ pub(crate) fn timeout_status() -> Status {
 }
 
 /// Decides whether a write that was forwarded to the leader may have taken effect.
-/// `ForwardError::Nothing` means that it certainly did not.
+/// `ForwardError::NotDelivered` means that it certainly did not.
 ///
 /// `Unavailable` proves that the write had no effect only if the peer itself sent that status.
 /// tonic reports the same code for a connection that went silent, where the peer may have processed
@@ -72,7 +72,7 @@ pub(crate) fn forward_error(status: &Status) -> ForwardError {
     // Only a status that tonic created locally has a source error.
     let is_from_peer = status.source().is_none();
     if failed_to_connect(status) || (is_from_peer && status.code() == Code::Unavailable) {
-        ForwardError::Nothing
+        ForwardError::NotDelivered
     } else if is_from_peer && status.code() == Code::ResourceExhausted {
         // The leader's disk is full, so it refused the write.
         ForwardError::Full(status.message().to_owned())
@@ -96,7 +96,10 @@ mod tests {
     #[test]
     fn a_write_counts_as_not_done_only_if_that_is_certain() {
         for (status, expected) in [
-            (Status::unavailable("not the leader"), ForwardError::Nothing),
+            (
+                Status::unavailable("not the leader"),
+                ForwardError::NotDelivered,
+            ),
             (Status::aborted("lost"), ForwardError::Unknown),
             (Status::internal("broken stream"), ForwardError::Unknown),
             (timeout_status(), ForwardError::Unknown),
@@ -106,7 +109,7 @@ mod tests {
         }
         let connect = Status::from_error(Box::new(ConnectError("refused".into())));
         assert!(failed_to_connect(&connect));
-        assert_eq!(forward_error(&connect), ForwardError::Nothing);
+        assert_eq!(forward_error(&connect), ForwardError::NotDelivered);
     }
 
     #[test]

@@ -469,7 +469,7 @@ impl Transport for GrpcTransport {
     }
 
     /// Returns the IDs of the peers whose disk is full.
-    fn full(&self) -> BTreeSet<u64> {
+    fn replicas_with_full_disk(&self) -> BTreeSet<u64> {
         self.reports.full()
     }
 
@@ -594,7 +594,7 @@ impl Transport for GrpcTransport {
             )
             .await
             .map_err(|status| forward_error(&status))?;
-        // `Nothing` means that the request had no effect.
-        wire::decode(&response.body).map_err(|_| ForwardError::Nothing)
+        // `NotDelivered` means that the request had no effect.
+        wire::decode(&response.body).map_err(|_| ForwardError::NotDelivered)
     }
 }

@@ -117,7 +117,7 @@ impl Membership {
                 Err(MembershipError::NotLeader) => {}
                 result => return result,
             }
-            if let Some(leader) = self.elsewhere() {
+            if let Some(leader) = self.remote_leader() {
                 let request = AdmitRequest {
                     id: member.id,
                     incarnation: member.incarnation,
@@ -181,7 +181,7 @@ impl Membership {
                 Err(MembershipError::NotLeader) => {}
                 result => return result,
             }
-            if let Some(leader) = self.elsewhere() {
+            if let Some(leader) = self.remote_leader() {
                 let request = ChangeRequest {
                     change: Some(change),
                 };
@@ -197,7 +197,7 @@ impl Membership {
 
     /// Returns the leader, unless this server is the leader or none is known.
     #[must_use]
-    pub fn elsewhere(&self) -> Option<Target> {
+    pub fn remote_leader(&self) -> Option<Target> {
         let leader = self.store.members().leader()?;
         (leader.id != self.store.identity().node).then_some(leader)
     }
@@ -246,7 +246,7 @@ impl LocalMembership<'_> {
         self.ensure_leader()?;
         let store = self.store;
         // Refuse a server whose release cannot read the log entry formats that the cluster uses.
-        store.fits(member.id, member.supports())?;
+        store.check_supports_level(member.id, member.supports())?;
         roster::write(store, member)
             .await
             .map_err(roster_write_error)?;

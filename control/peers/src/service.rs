@@ -111,7 +111,7 @@ impl PeerService {
                 })) => transfer.push(&frame).map_err(|error| {
                     // This release cannot read the snapshot's format, so it cannot catch up.
                     if matches!(error, PartError::Damaged(TransferError::Version)) {
-                        self.peer.halt(&error);
+                        self.peer.stop_for_undecodable_message(&error);
                     }
                     part_status(error)
                 })?,
@@ -143,7 +143,7 @@ fn decode<T: Wire>(body: &[u8]) -> Result<T, RecordError> {
 fn decode_from_leader<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordError> {
     decode(body).inspect_err(|error: &RecordError| {
         if error.is_newer() {
-            peer.halt(error);
+            peer.stop_for_undecodable_message(error);
         }
     })
 }
@@ -321,8 +321,10 @@ impl PeerRpc for PeerService {
         let batch: Batch = self.authenticate_and_decode(request)?;
         match self.peer.propose(batch).await {
             Ok(outcomes) => Ok(self.encode_response(&outcomes)),
-            // `Nothing` means that the write had no effect.
-            Err(ForwardError::Nothing) => Err(Status::unavailable("this server is not the leader")),
+            // `NotDelivered` means that the write had no effect.
+            Err(ForwardError::NotDelivered) => {
+                Err(Status::unavailable("this server is not the leader"))
+            }
             Err(ForwardError::Unknown) => Err(Status::aborted("the outcome is unknown")),
             Err(ForwardError::Full(why)) => Err(Status::resource_exhausted(why)),
         }

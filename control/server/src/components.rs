@@ -26,7 +26,7 @@ use crate::start::kubeconfig::{self, AdminKubeconfig};
 use anyhow::{Context as _, Result};
 use caravel_apiserver::ApiServer;
 use caravel_controllers::Executor;
-use caravel_controllers::autoscaling::{self, runner::Autoscaler};
+use caravel_controllers::autoscaling::{self, runner::AutoscalerController};
 use caravel_node_api::NodeFeed;
 use caravel_supervisor::{Component, Failure, Statuses, supervise};
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(crate) fn in_memory(
         Component::while_leader(
             "autoscaler",
             store.leadership(),
-            Autoscaler {
+            AutoscalerController {
                 store: store.clone(),
                 executor: executor.clone(),
                 api: executor.clone(),
@@ -83,7 +83,7 @@ pub(crate) fn in_memory(
                 timelines: gathering.timelines(),
                 signals: gathering.signals(),
             },
-            Autoscaler::run,
+            AutoscalerController::run,
         ),
         Component::while_leader(
             "metrics-gathering",

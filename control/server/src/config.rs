@@ -56,7 +56,7 @@ pub struct ServerConfig {
     /// The setting `server-token`: a join token that the administrator picked, as
     /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. This server accepts it from
     /// other machines, whereas `join_token` is what it presents. By default, a token is generated.
-    pub token: Option<String>,
+    pub server_token: Option<String>,
     /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
     /// Where the administrator's kubeconfig is written; `<etc>/kubeconfig.yaml` by default.
@@ -196,7 +196,7 @@ impl Default for ServerConfig {
             advertise: IpAddr::V4(Ipv4Addr::LOCALHOST),
             name: "server".to_owned(),
             tls_sans: Vec::new(),
-            token: None,
+            server_token: None,
             node_beside: false,
             kubeconfig: None,
             kubeconfig_access: FileAccess::PRIVATE,

@@ -212,7 +212,7 @@ impl<'a> Datastore<'a> {
         // The new cluster must not reuse a revision of an earlier cluster.
         backup.first_revision = Some(revision::first(
             backup.head.revision,
-            caravel_api::clock::system(),
+            caravel_api::clock::trusted(),
         ));
         // `restored` will then include the cluster's settings, which are cached in a file below.
         backup.capture.push(Cache::datastore_key());

@@ -48,7 +48,7 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     config.check()?;
     // Report invalid metrics rules before anything is started.
     gathering::adapter(&config.metrics, Arc::default())?;
-    directories(&config)?;
+    create_directories(&config)?;
     // Even if the clock has gone back, no new certificate may be dated before this server's last
     // one.
     authority::renewal::restore_signing_time(&config.etc_dir);
@@ -130,7 +130,7 @@ async fn unless_removed<T, E: Into<anyhow::Error>>(
     }
 }
 
-pub(crate) fn directories(config: &ServerConfig) -> Result<()> {
+pub(crate) fn create_directories(config: &ServerConfig) -> Result<()> {
     for (dir, mode) in [
         (config.data_dir.clone(), 0o700),
         (config.etc_dir.clone(), 0o755),

@@ -46,7 +46,7 @@ pub use survivor::Survivor;
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 /// The associated data that is authenticated with each encrypted chunk, so that no other encrypted
 /// record of the store can pass for a chunk.
-const TREE: &str = "backup";
+const ASSOCIATED_DATA: &str = "backup";
 /// The maximum length of a chunk. A chunk is one frame of a Raft snapshot (an `Image`) plus the
 /// overhead of encryption.
 const MAX_CHUNK: u32 = 5 << 20;
@@ -90,7 +90,7 @@ pub enum BackupError {
     #[error("it is damaged: {0}")]
     Content(#[from] TransferError),
     #[error("{0} already contains a datastore. Move it away first")]
-    Begun(std::path::PathBuf),
+    DatastoreExists(std::path::PathBuf),
     #[error("{0} holds no cluster data")]
     Empty(std::path::PathBuf),
     #[error("writing the datastore: {0}")]
@@ -148,7 +148,7 @@ fn encode_header(head: &BackupHead) -> Bytes {
 
 /// Encrypts a frame. The chunk's number is authenticated too, so that chunks cannot be reordered.
 fn encode_chunk(encryptor: &Encryptor, number: u64, frame: &[u8]) -> Bytes {
-    let encrypted = encryptor.encrypt(TREE, &number.to_be_bytes(), frame);
+    let encrypted = encryptor.encrypt(ASSOCIATED_DATA, &number.to_be_bytes(), frame);
     let mut chunk = BytesMut::with_capacity(4 + encrypted.len());
     chunk.put_u32(encrypted.len() as u32);
     chunk.put_slice(&encrypted);
@@ -379,7 +379,7 @@ mod tests {
         let again = read(&bytes[..], &keys).unwrap();
         assert!(matches!(
             restore(&config, again, &left_out, &mut ignore_progress),
-            Err(BackupError::Begun(_))
+            Err(BackupError::DatastoreExists(_))
         ));
         let restored = Store::open(config).await.unwrap();
         assert_eq!(contents(&restored, &kept), expected);

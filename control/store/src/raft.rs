@@ -43,7 +43,7 @@ pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 
 /// A channel that publishes this replica's vote, role and membership.
-pub(crate) type Roles =
+pub(crate) type ServerMetricsReceiver =
     tokio::sync::watch::Receiver<openraft::metrics::RaftServerMetrics<TypeConfig>>;
 
 /// No server has this ID.

@@ -90,7 +90,7 @@ struct Inner {
     encryptor: Arc<Encryptor>,
     transport: Arc<dyn Transport>,
     /// Batches the linearizable reads.
-    rounds: read::Rounds,
+    read_rounds: read::Rounds,
     /// The current epoch, while this replica is the leader.
     leadership: watch::Sender<Option<Epoch>>,
     /// The failure detector for the other replicas.
@@ -98,7 +98,7 @@ struct Inner {
     /// Whether this replica is in contact with a quorum. See [`Store::contact`].
     contact: watch::Sender<bool>,
     /// The number of leaders that this replica has seen since it started.
-    leaders: Arc<AtomicU64>,
+    leader_changes: Arc<AtomicU64>,
     /// When this replica became the leader.
     leader_since: Arc<Mutex<Option<Instant>>>,
     /// Histograms of how long disk flushes, log appends and commits take.
@@ -108,8 +108,8 @@ struct Inner {
     /// The queue of transactions that wait to be proposed to Raft.
     proposer: mpsc::Sender<Waiting>,
     /// These limit the number and the bytes of transactions in flight.
-    count: Arc<Semaphore>,
-    bytes: Arc<Semaphore>,
+    txn_permits: Arc<Semaphore>,
+    byte_permits: Arc<Semaphore>,
     /// The background tasks, which stop when this field is dropped.
     tasks: Tasks,
     /// Resolves when the disk thread has exited.
@@ -119,7 +119,7 @@ struct Inner {
     /// Signals that this replica has stopped itself after a fatal error.
     halt: Halt,
     /// Restricts this replica's votes in case its disk was rolled back.
-    guard: Arc<RollbackGuard>,
+    rollback_guard: Arc<RollbackGuard>,
     /// The snapshot installation that is in progress, if any.
     installation: Installation,
     /// Held while the feature level (the version of the log formats) is raised, and while a member
@@ -252,12 +252,12 @@ impl Store {
     ) -> Result<oneshot::Receiver<Result<Committed, CommitError>>, CommitError> {
         let size = proposal.txn.log_bytes() + TXN_OVERHEAD_BYTES;
         let needed_bytes = u32::try_from(size).map_err(|_| Excess::Transaction)?;
-        let Ok(txn_permit) = self.inner.count.clone().try_acquire_owned() else {
+        let Ok(txn_permit) = self.inner.txn_permits.clone().try_acquire_owned() else {
             return Err(CommitError::Busy);
         };
         let Ok(bytes_permit) = self
             .inner
-            .bytes
+            .byte_permits
             .clone()
             .try_acquire_many_owned(needed_bytes)
         else {
@@ -368,7 +368,7 @@ impl Store {
             inner.detector.clone(),
             inner.alarm.clone(),
             inner.halt.clone(),
-            inner.guard.clone(),
+            inner.rollback_guard.clone(),
             inner.log.tail.clone(),
             inner.installation.clone(),
         )

@@ -377,7 +377,7 @@ impl Resident {
         let directory = self.directory();
         let failed = || format!("write {}", directory.path.display());
         directory
-            .create(self.confinement.shared)
+            .create(self.confinement.outputs)
             .with_context(failed)?;
         let server = self.client.servers.first().context("no server is known")?;
         let kubeconfig = Kubeconfig {

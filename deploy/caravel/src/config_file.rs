@@ -178,7 +178,7 @@ pub fn merge(
     let k3s::Translated {
         mut settings,
         mut notices,
-        mut mistakes,
+        errors: mut mistakes,
     } = k3s::translate(gathered, command.get_name() == "node");
     notices.extend(upgraded::notice(&ignored));
     let overrides = Overrides {

@@ -79,9 +79,8 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
             Ok(response) => {
                 let members = response.into_inner().members.into_iter();
                 urls.extend(
-                    // `is_there` selects the current servers: voters and learners.
                     members
-                        .filter(member::is_there)
+                        .filter(member::is_voter_or_learner)
                         .map(|member| (member.name, member.api_url)),
                 );
             }

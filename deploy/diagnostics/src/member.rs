@@ -4,7 +4,7 @@ use caravel_rpc::cluster::v1::Member;
 use caravel_rpc::cluster::v1::member::Role;
 
 /// Whether `member` is a current server: a voter or a learner.
-pub fn is_there(member: &Member) -> bool {
+pub fn is_voter_or_learner(member: &Member) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
 }
 

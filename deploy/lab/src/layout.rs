@@ -69,7 +69,7 @@ impl Layout {
         self.dir.join("ns")
     }
 
-    pub fn pin(&self, host: &str, namespace: &str) -> PathBuf {
+    pub fn namespace_file(&self, host: &str, namespace: &str) -> PathBuf {
         self.pins().join(format!("{host}.{namespace}"))
     }
 

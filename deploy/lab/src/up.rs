@@ -133,7 +133,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
         let pinned = record
             .hosts
             .iter()
-            .all(|host| layout.pin(&host.name, "mnt").exists());
+            .all(|host| layout.namespace_file(&host.name, "mnt").exists());
         let has_same_topology = record.servers().count() == options.servers
             && record.nodes().count() == options.nodes
             && record.subnets().count() == options.segments

@@ -1,13 +1,13 @@
 //! Collects the series that nodes have scraped from their pods, and stores them in the metrics
 //! adapter. The gatherer, which runs on the leader, periodically scrapes `/metrics/pods` on every
-//! node. It calls [`PodSeries`] through the trait [`Reading`], to build each request and to consume
+//! node. It calls [`PodSeries`] through the trait [`EndpointHandler`], to build each request and to consume
 //! each response.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use caravel_gather::{Answer, Reading, Unreadable};
+use caravel_gather::{Answer, EndpointHandler, Unreadable};
 use caravel_scrape::wire::Answer as SeriesResponse;
 use parking_lot::Mutex;
 use prost::Message;
@@ -47,7 +47,7 @@ impl PodSeries {
     }
 }
 
-impl Reading for PodSeries {
+impl EndpointHandler for PodSeries {
     fn path(&self) -> &str {
         "/metrics/pods"
     }

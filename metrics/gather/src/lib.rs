@@ -2,10 +2,10 @@
 //! connection per node.
 //!
 //! A *round* scrapes all metrics endpoints of one node. Each endpoint has a handler, which
-//! implements [`Reading`] and stores the responses. Each node has its own task, so a dead or slow
+//! implements [`EndpointHandler`] and stores the responses. Each node has its own task, so a dead or slow
 //! node delays no other, and the rounds of all nodes begin within a few seconds of each other. An
 //! *extra round* runs outside the schedule, when new data is needed at once. It scrapes only the
-//! endpoints for which [`Reading::is_in_extra_rounds`] is true.
+//! endpoints for which [`EndpointHandler::is_in_extra_rounds`] is true.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.
@@ -50,7 +50,7 @@ pub struct Answer {
 
 /// The handler of an endpoint that every round scrapes from every node. The methods must be quick,
 /// since only a few responses are processed at once.
-pub trait Reading: Send + Sync + 'static {
+pub trait EndpointHandler: Send + Sync + 'static {
     /// The endpoint's path, such as `/metrics/resource`.
     fn path(&self) -> &str;
 
@@ -83,7 +83,7 @@ pub trait Reading: Send + Sync + 'static {
 
 /// The gatherer's configuration.
 pub struct Gatherer {
-    pub readings: Vec<Arc<dyn Reading>>,
+    pub handlers: Vec<Arc<dyn EndpointHandler>>,
     pub dialer: Dialer,
     pub progress: Arc<Progress>,
     /// Notify this to start an extra round on all nodes, such as when a query needs new series.

@@ -22,7 +22,7 @@ const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 
-/// A callback that runs after the extra round that [`Listener::take`] has requested.
+/// A callback that runs after the extra round that [`Listener::consume_response`] has requested.
 pub type AfterRound = Box<dyn FnOnce() + Send>;
 
 /// Builds the poll requests, and consumes their responses. The methods must return quickly.
@@ -44,7 +44,11 @@ pub trait Listener: Send + Sync + 'static {
     ///
     /// # Errors
     /// The response is invalid.
-    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable>;
+    fn consume_response(
+        &self,
+        node: &str,
+        response: &[u8],
+    ) -> Result<Option<AfterRound>, Unreadable>;
 }
 
 /// The connection to one node.
@@ -80,8 +84,12 @@ pub(crate) async fn listen(
         let response = timeout(poll_timeout, transport.post(request, permits)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
         let result = response.and_then(|body| {
-            let take = || listener.take(node, &body).map_err(|Unreadable(why)| why);
-            Ok((body.len(), caravel_host::blocking(take)?))
+            let consume = || {
+                listener
+                    .consume_response(node, &body)
+                    .map_err(|Unreadable(why)| why)
+            };
+            Ok((body.len(), caravel_host::blocking(consume)?))
         });
         is_first = result.is_err();
         match result {
@@ -146,7 +154,7 @@ mod tests {
             Vec::new()
         }
 
-        fn take(&self, _: &str, _: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
+        fn consume_response(&self, _: &str, _: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
             Ok(None)
         }
     }

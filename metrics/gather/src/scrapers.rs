@@ -2,7 +2,7 @@
 //!
 //! A *round* scrapes all metrics *endpoints* of one node. Each endpoint, such as
 //! `/metrics/resource`, has a handler that stores its responses. The handlers implement
-//! [`Reading`]. An *extra round* runs outside the schedule. It runs for all nodes when a query
+//! [`EndpointHandler`]. An *extra round* runs outside the schedule. It runs for all nodes when a query
 //! needs new series, and for one node when that node reports a change in load through the
 //! [`Listener`]'s long poll.
 //!
@@ -16,7 +16,8 @@
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
 use crate::{
-    Gatherer, MAX_CONCURRENT_READS, NODE_LIST_PERIOD, Node, ROUND_TIMEOUT, Reading, schedule,
+    EndpointHandler, Gatherer, MAX_CONCURRENT_READS, NODE_LIST_PERIOD, Node, ROUND_TIMEOUT,
+    schedule,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -64,7 +65,7 @@ impl Shared {
     }
 
     fn forget(&self, node: &str) {
-        for handler in &self.gatherer.readings {
+        for handler in &self.gatherer.handlers {
             handler.forget(node);
         }
     }
@@ -216,7 +217,7 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
     let mut connection = None;
     // The start of the next regular round. It is kept across extra rounds, which must not move it.
     let mut planned = None;
-    let mut failing = vec![false; shared.gatherer.readings.len()];
+    let mut failing = vec![false; shared.gatherer.handlers.len()];
     loop {
         // The phase is this node's offset within the scrape period.
         let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
@@ -276,7 +277,7 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
 }
 
 /// Scrapes all endpoints of a node. An extra round scrapes only those for which
-/// [`Reading::is_in_extra_rounds`] is true. `failing` records for each endpoint whether its last
+/// [`EndpointHandler::is_in_extra_rounds`] is true. `failing` records for each endpoint whether its last
 /// scrape failed.
 async fn round(
     shared: &Shared,
@@ -287,7 +288,7 @@ async fn round(
     time_limit: Duration,
 ) {
     let deadline = Instant::now() + time_limit;
-    for (handler, failing) in shared.gatherer.readings.iter().zip(failing) {
+    for (handler, failing) in shared.gatherer.handlers.iter().zip(failing) {
         if is_extra && !handler.is_in_extra_rounds() {
             continue;
         }
@@ -320,7 +321,7 @@ async fn scrape_endpoint(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
-    handler: &dyn Reading,
+    handler: &dyn EndpointHandler,
 ) -> Result<(), String> {
     let mut idle = connection.take().filter(Connection::is_open);
     let body = handler.request_body(&node.name);

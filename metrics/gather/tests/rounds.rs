@@ -1,13 +1,13 @@
 //! Tests the gatherer, which periodically scrapes every node's metrics, with healthy and faulty
 //! nodes over real TLS on loopback. A *round* is one scrape of all nodes.
 //!
-//! The gatherer passes the responses of each endpoint to a handler, which implements `Reading`.
+//! The gatherer passes the responses of each endpoint to a handler, which implements `EndpointHandler`.
 //! `Progress::is_known` is true while a gatherer runs and every node has been scraped twice or has
 //! failed.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
-use caravel_gather::{Answer, Gatherer, Node, Progress, Reading, Unreadable};
+use caravel_gather::{Answer, EndpointHandler, Gatherer, Node, Progress, Unreadable};
 use parking_lot::Mutex;
 use rustls::RootCertStore;
 use rustls::pki_types::PrivateKeyDer;
@@ -46,7 +46,7 @@ impl Recorder {
     }
 }
 
-impl Reading for Recorder {
+impl EndpointHandler for Recorder {
     fn path(&self) -> &str {
         "/page"
     }
@@ -163,7 +163,7 @@ async fn a_faulty_node_does_not_delay_the_others() {
     }
     let (recorder, progress) = (Arc::new(Recorder::default()), Arc::new(Progress::default()));
     let gatherer = Gatherer {
-        readings: vec![recorder.clone()],
+        handlers: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: progress.clone(),
         extra_round: Arc::default(),
@@ -213,7 +213,7 @@ async fn a_faulty_node_does_not_delay_the_others() {
 /// A handler that panics before any connection is opened.
 struct Panics;
 
-impl Reading for Panics {
+impl EndpointHandler for Panics {
     fn path(&self) -> &'static str {
         "/"
     }
@@ -242,7 +242,7 @@ async fn progress_becomes_known_although_a_node_is_deleted_or_its_scrape_panics(
     for times_listed in [1, usize::MAX] {
         let progress = Arc::<Progress>::default();
         let gatherer = Gatherer {
-            readings: vec![Arc::new(Panics)],
+            handlers: vec![Arc::new(Panics)],
             dialer: caravel_gather::Dialer::new(client(&authority)),
             progress: progress.clone(),
             extra_round: Arc::default(),
@@ -267,7 +267,7 @@ async fn nodes_are_forgotten_as_soon_as_the_gatherer_is_dropped() {
     let (node, _) = start_node("a", Behaviour::Hang, &authority).await;
     let recorder = Arc::new(Recorder::default());
     let gatherer = Gatherer {
-        readings: vec![recorder.clone()],
+        handlers: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: Arc::default(),
         extra_round: Arc::default(),

@@ -29,7 +29,7 @@ pub use sample::{MetricType, Sample, Samples, TYPE};
 pub use selector::{BadMatcher, Matcher, Operator, Selector};
 pub use series::Series;
 pub use target::{DEFAULT_TIMEOUT, MAX_TIMEOUT, Refusal, Scheme, Target};
-pub use windows::{MISSING, QuotaError, Recorded, Windows, is_missing};
+pub use windows::{MISSING, PageIdentity, QuotaError, Windows, is_missing};
 
 /// The labels that identify the pod of a series. If a pod sets one of these labels itself, that
 /// label is renamed to `exported_<name>`, as in Prometheus.

@@ -44,7 +44,7 @@ const MAX_KEEP_MS: u64 = 630_000;
 
 /// Identifies a page and the pod that it belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recorded {
+pub struct PageIdentity {
     /// The page's unique key. A pod may have several pages.
     pub key: String,
     pub namespace: String,
@@ -55,7 +55,7 @@ pub struct Recorded {
 
 #[derive(Debug, Default)]
 struct Window {
-    source: Recorded,
+    source: PageIdentity,
     times: VecDeque<u64>,
     series: HashMap<Series, History>,
     /// The amount that this window counts toward the limits of [`quota`].
@@ -124,7 +124,7 @@ struct History {
 #[derive(Debug)]
 pub struct Windows {
     node: String,
-    /// The windows, by [`Recorded::key`].
+    /// The windows, by [`PageIdentity::key`].
     by_key: HashMap<String, Window>,
     /// The current length of each window.
     keep_ms: u64,
@@ -161,7 +161,7 @@ impl Windows {
     /// The pod or its namespace would exceed its quota of series.
     pub fn record(
         &mut self,
-        mut source: Recorded,
+        mut source: PageIdentity,
         now: u64,
         mut samples: Samples,
     ) -> Result<(), QuotaError> {

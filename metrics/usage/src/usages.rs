@@ -7,7 +7,7 @@
 use crate::decode::{self, Page, PodPoints};
 use crate::history::{History, Sample};
 use crate::series::{Gap, Point, Series, Usage};
-use caravel_gather::{Answer, PERIOD, Reading, Unreadable};
+use caravel_gather::{Answer, EndpointHandler, PERIOD, Unreadable};
 use caravel_scrape::changes::PodRise;
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -51,7 +51,7 @@ impl Usages {
 
     /// Applies the rises in CPU usage that a node has reported since its last scrape. The other
     /// pods keep their rates.
-    pub fn rose(&self, node: &str, rises: &[PodRise]) {
+    pub fn apply_rises(&self, node: &str, rises: &[PodRise]) {
         let mut windows = self.windows.write();
         if rises.is_empty() {
             return;
@@ -78,7 +78,7 @@ impl Usages {
     }
 }
 
-impl Reading for Usages {
+impl EndpointHandler for Usages {
     fn path(&self) -> &str {
         "/metrics/resource"
     }
@@ -344,7 +344,7 @@ mod tests {
                 window_ms: 1000,
                 containers: vec![cpu],
             };
-            usages.rose(node, &[rise]);
+            usages.apply_rises(node, &[rise]);
             millicores()
         };
         scrape(100, 1.0).await;

@@ -52,5 +52,5 @@ pub use config::rotation;
 pub use config::sysctls::Sysctls;
 pub use config::{ImageThresholds, Manifests, NodeConfig};
 pub use machine::leftovers::remove_leftovers;
-pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
+pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, restrict_directories};
 pub use platform::{NetworkBackend, Platform};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use caravel_kubelet::cri::{self, container_stats, sandbox_stats};
-use caravel_runtime::{Stats, Written};
+use caravel_runtime::{DiskUsage, Stats};
 use jiff::Timestamp;
 
 use crate::container::Container;
@@ -18,7 +18,7 @@ pub struct Sample {
 }
 
 /// Wraps a number in the CRI's optional `UInt64Value`.
-pub fn count(value: u64) -> Option<cri::Unsigned> {
+pub fn unsigned(value: u64) -> Option<cri::Unsigned> {
     Some(cri::Unsigned { value })
 }
 
@@ -26,8 +26,8 @@ impl Sample {
     fn cpu(&self) -> cri::CpuUsage {
         cri::CpuUsage {
             timestamp: nanos(self.at),
-            core_nanoseconds: count(self.stats.cpu_nanos),
-            nanocores: self.nanocores.and_then(count),
+            core_nanoseconds: unsigned(self.stats.cpu_nanos),
+            nanocores: self.nanocores.and_then(unsigned),
         }
     }
 
@@ -37,23 +37,23 @@ impl Sample {
             (stats.memory_limit).map(|limit| limit.saturating_sub(stats.memory_working_set));
         cri::MemoryUsage {
             timestamp: nanos(self.at),
-            working_set_bytes: count(stats.memory_working_set),
-            available_bytes: count(available.unwrap_or(0)),
-            usage_bytes: count(stats.memory_usage),
-            rss_bytes: count(stats.memory_rss),
-            page_faults: count(stats.page_faults),
-            major_page_faults: count(stats.major_page_faults),
+            working_set_bytes: unsigned(stats.memory_working_set),
+            available_bytes: unsigned(available.unwrap_or(0)),
+            usage_bytes: unsigned(stats.memory_usage),
+            rss_bytes: unsigned(stats.memory_rss),
+            page_faults: unsigned(stats.page_faults),
+            major_page_faults: unsigned(stats.major_page_faults),
         }
     }
 }
 
-pub fn file_system(directory: &Path, used: Written, at: Timestamp) -> cri::FilesystemUsage {
+pub fn file_system(directory: &Path, used: DiskUsage, at: Timestamp) -> cri::FilesystemUsage {
     let mountpoint = directory.display().to_string();
     cri::FilesystemUsage {
         timestamp: nanos(at),
         id: Some(cri::filesystem_usage::Id { mountpoint }),
-        used_bytes: count(used.bytes),
-        inodes_used: count(used.inodes),
+        used_bytes: unsigned(used.bytes),
+        inodes_used: unsigned(used.inodes),
     }
 }
 
@@ -74,7 +74,7 @@ pub fn of_container(
         writable_layer,
         swap: Some(cri::SwapUsage {
             timestamp: nanos(sample.at),
-            usage_bytes: count(sample.stats.memory_swap),
+            usage_bytes: unsigned(sample.stats.memory_swap),
         }),
     }
 }
@@ -108,7 +108,7 @@ pub fn of_sandbox(
             network,
             process: Some(cri::ProcessUsage {
                 timestamp,
-                count: count(sample.stats.pids),
+                count: unsigned(sample.stats.pids),
             }),
             containers,
         }),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use caravel_api::Selector;
 use caravel_client::Api;
-use caravel_ingress_rules::{gateways, is_built_in, is_ours, node_selector};
+use caravel_ingress_rules::{gateways, is_built_in, is_recorded_as_ours, node_selector};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::core::v1::Node;
@@ -94,7 +94,7 @@ impl Observed {
     fn record_ingress_event(&mut self, event: Event<Ingress>) {
         match event {
             Event::Init => self.ingresses.clear(),
-            Event::Apply(ingress) | Event::InitApply(ingress) if is_ours(&ingress) => {
+            Event::Apply(ingress) | Event::InitApply(ingress) if is_recorded_as_ours(&ingress) => {
                 self.ingresses.insert(ingress.metadata.uid);
             }
             Event::Apply(ingress) | Event::Delete(ingress) => {

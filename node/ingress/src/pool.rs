@@ -187,7 +187,7 @@ impl Pool {
                 // Give up if the request cannot be sent again, or must not be retried.
                 Err(failure)
                     if request.is_none()
-                        || failure.is_final()
+                        || failure.is_invalid_response()
                         || tried.len() + 1 == MAX_ATTEMPTS =>
                 {
                     return Err(failure);

@@ -50,7 +50,7 @@ impl Cni {
     pub fn stored_address(&self, uid: &str) -> Option<IpAddr> {
         if self.settings.has_plugin_network() {
             let addresses = self.attachments.addresses(uid)?;
-            return Some(attached(&addresses, self.settings.cluster_cidr)?.ip);
+            return Some(primary_and_secondary(&addresses, self.settings.cluster_cidr)?.ip);
         }
         blocking(|| ipam::stored(&self.settings.address_dir(), uid))
     }
@@ -72,7 +72,7 @@ impl Cni {
 
 /// Returns a pod's primary and secondary address. The address in the cluster's primary IP family
 /// is the primary one.
-pub fn attached(addresses: &[IpAddr], cluster: Cidrs) -> Option<Attached> {
+pub fn primary_and_secondary(addresses: &[IpAddr], cluster: Cidrs) -> Option<Attached> {
     let mut ordered = addresses.to_vec();
     let is_secondary = |ip: &IpAddr| ip.is_ipv4() != cluster.primary().addr().is_ipv4();
     ordered.sort_by_key(is_secondary);

@@ -148,7 +148,7 @@ impl Network {
     }
 
     /// Returns a watch of the built-in pod network, which is `None` until the node has a pod CIDR.
-    pub fn opened(&self) -> OpenedNetwork {
+    pub fn pod_network_watch(&self) -> OpenedNetwork {
         self.bridge.for_pods()
     }
 
@@ -354,7 +354,7 @@ impl Network {
     pub fn saved_network(&self) -> Component {
         let inputs = Saver {
             data_dir: self.inputs.settings.data_dir.clone(),
-            network: self.opened(),
+            network: self.pod_network_watch(),
             policies: self.policies.clone(),
         };
         Component::restarting("saved-network", inputs, Saver::run).auxiliary()

@@ -31,7 +31,7 @@ mod shared;
 mod standalone;
 
 pub use cni::datapath::DatapathError;
-pub use cni::{Cni, PORT_MAPPINGS, attached};
+pub use cni::{Cni, PORT_MAPPINGS, primary_and_secondary};
 pub use components::{Inputs, Network};
 pub use links::uplink::{ListInterfaces, host_interfaces};
 pub use policies::{CoverError, Policies};

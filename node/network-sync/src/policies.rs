@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_network::policy::Objects;
+use caravel_network::policy::ClusterObjects;
 use caravel_network::services::delete_flows_of;
 use caravel_network::{Attached, FirewallError};
 use caravel_node_state::connectivity::Connectivity;
@@ -56,7 +56,7 @@ pub struct Policies {
 #[derive(Clone, Default)]
 pub(crate) struct Received {
     /// `None` until the first stream has delivered a complete snapshot.
-    pub objects: Option<Arc<Objects>>,
+    pub objects: Option<Arc<ClusterObjects>>,
     /// Every policy up to this revision is in `objects`. If NetworkPolicy is disabled on this node,
     /// or the API server is too old to send policies, this is `u64::MAX`, so that no pod waits.
     pub revision: u64,

@@ -112,7 +112,7 @@ impl StandaloneNetwork {
         let mut kernel = self.standalone.kernel.lock().await;
         let mut proxy = ServiceProxy::new(Nft);
         let owns_rules = *kernel.owns_rules.get_or_insert_with(|| {
-            let tables_exist = blocking(|| proxy.check(self.settings.cluster_cidr));
+            let tables_exist = blocking(|| proxy.tables_exist(self.settings.cluster_cidr));
             // If the check fails, the tables may exist, and so they are left alone.
             matches!(tables_exist, Ok(false))
         });

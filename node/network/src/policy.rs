@@ -38,7 +38,7 @@ pub(crate) const TABLE: &str = "caravel-policy";
 ///
 /// Clones share their structure, so cloning is O(1) and comparing two versions visits only what differs.
 #[derive(Clone, Debug, Default)]
-pub struct Objects {
+pub struct ClusterObjects {
     pub policies: OrdMap<String, Arc<NetworkPolicy>>,
     /// The labels of each namespace.
     pub namespaces: OrdMap<String, Arc<BTreeMap<String, String>>>,
@@ -65,7 +65,7 @@ fn differences<'a, T: PartialEq>(
 
 /// The properties of this node that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Machine {
+pub struct LocalNode {
     /// The node's pod ranges. For an IP in these ranges, the field `pods` says which pod has it,
     /// because the API server's view may be outdated.
     pub ranges: Cidrs,
@@ -87,7 +87,7 @@ pub struct Machine {
     pub nodes: Arc<BTreeSet<IpAddr>>,
 }
 
-impl Machine {
+impl LocalNode {
     fn local_pods(&self) -> impl Iterator<Item = &Peer> {
         self.pods.values().filter_map(|(_, pod)| pod.as_ref())
     }

@@ -29,7 +29,7 @@ pub use dataplane::conntrack::delete_flows_of;
 pub use dataplane::diff::RuleDiff;
 pub use dataplane::nft::Nft;
 pub use dataplane::reset::{Cluster, Connections, Released};
-pub use machine::{DnsPorts, Machine, Occupied};
+pub use machine::{DnsPorts, NodeProperties, Occupied};
 pub use proxy::ServiceProxy;
 pub use rules::host_ports::HostPort;
 pub use rules::ruleset::{UdpEndpoints, UdpRoutes};

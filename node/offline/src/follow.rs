@@ -368,7 +368,7 @@ mod tests {
                 phase,
                 ..Operation::new(1, Request::Move, "n")
             }
-            .record(&mut volume);
+            .write_to(&mut volume);
             let json = caravel_codec::to_vec(&volume);
             let service = tower::service_fn(move |_: http::Request<Body>| {
                 let response = http::Response::new(Body::from(json.clone()));

@@ -108,7 +108,7 @@ pub(crate) fn ingress_class(mut class: IngressClass, this_node: &str) -> Option<
 /// Removes the status, and leaves out Ingresses that the built-in proxy does not serve.
 pub(crate) fn ingress(mut ingress: Ingress, this_node: &str) -> Option<Ingress> {
     ingress.status = None;
-    without_last_applied(ingress, this_node).filter(caravel_ingress_rules::is_ours)
+    without_last_applied(ingress, this_node).filter(caravel_ingress_rules::is_recorded_as_ours)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::host::cgroup::pod_group;
 use crate::runtime::{ExitCode, Runtime, RuntimeError, Session};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
-    Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, Written,
+    Container, ContainerExit, ContainerState, DiskUsage, Exit, Sandbox, Started, Stats,
 };
 
 /// Simulates the processes in a [`Fake`]'s containers. By default they run until they are killed,
@@ -84,7 +84,7 @@ impl Fake {
     /// Enforces fencing deadlines, as the real runtime does: a container fails to start if its
     /// pod's deadline has passed. A pod that opts in to *fencing* may run only until a deadline,
     /// which is extended each time the node renews its Lease.
-    pub fn obey(&self, deadlines: Deadlines) {
+    pub fn enforce_deadlines(&self, deadlines: Deadlines) {
         self.state.lock().deadlines = Some(deadlines);
     }
 
@@ -299,8 +299,8 @@ impl Runtime for Fake {
         self.state_of(id).map(|_| self.programs.stats(id))
     }
 
-    async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        self.state_of(id).map(|_| Written::default())
+    async fn written(&self, id: &str) -> Result<DiskUsage, RuntimeError> {
+        self.state_of(id).map(|_| DiskUsage::default())
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {

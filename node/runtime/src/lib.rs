@@ -34,7 +34,7 @@ pub use spec::{
     SandboxSpec, Seccomp, Security, UserSpec,
 };
 pub use state::{
-    Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, User, Written,
+    Container, ContainerExit, ContainerState, DiskUsage, Exit, Sandbox, Started, Stats, User,
 };
 
 #[cfg(any(test, feature = "test-hooks"))]

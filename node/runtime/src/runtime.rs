@@ -11,7 +11,7 @@ use tokio::sync::{broadcast, mpsc};
 
 use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec};
 use crate::state::{
-    Container, ContainerExit, ContainerState, Sandbox, Started, Stats, User, Written,
+    Container, ContainerExit, ContainerState, DiskUsage, Sandbox, Started, Stats, User,
 };
 use crate::trial::TrialError;
 
@@ -150,7 +150,7 @@ pub trait Runtime: Send + Sync + 'static {
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError>;
     /// Measures the disk usage of the container's writable layer.
-    async fn written(&self, id: &str) -> Result<Written, RuntimeError>;
+    async fn written(&self, id: &str) -> Result<DiskUsage, RuntimeError>;
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError>;
     /// Changes limits of a running container in place.
     async fn update(&self, id: &str, resources: crate::spec::Resources)

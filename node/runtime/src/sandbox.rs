@@ -13,7 +13,7 @@ use nix::sched::{CloneFlags, unshare};
 use crate::disk::paths::{self, read_json, write_atomic};
 use crate::host::cgroup::{self, Hierarchy};
 use crate::spec::SandboxSpec;
-use crate::state::{Sandbox, Users};
+use crate::state::{Sandbox, UserNamespace};
 
 mod id_ranges;
 mod users;
@@ -117,7 +117,7 @@ fn enter_namespaces(
     dir: &Path,
     spec: &SandboxSpec,
     first_id: Option<u32>,
-) -> io::Result<Option<Users>> {
+) -> io::Result<Option<UserNamespace>> {
     let mut flags = CloneFlags::empty();
     if !spec.host_network {
         flags |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
@@ -133,7 +133,10 @@ fn enter_namespaces(
 }
 
 /// Sets the pod's host name, loopback and sysctls. This thread must be in the pod's namespaces.
-fn configure_namespaces(spec: &SandboxSpec, user_namespace: Option<&Users>) -> io::Result<()> {
+fn configure_namespaces(
+    spec: &SandboxSpec,
+    user_namespace: Option<&UserNamespace>,
+) -> io::Result<()> {
     if !spec.host_network {
         nix::unistd::sethostname(&spec.hostname)
             .map_err(io::Error::from)
@@ -202,7 +205,7 @@ fn unmount(path: &Path) -> io::Result<()> {
 }
 
 /// Writes a sysctl for the pod.
-fn pod_sysctl(user_namespace: Option<&Users>, name: &str, value: &str) -> io::Result<()> {
+fn pod_sysctl(user_namespace: Option<&UserNamespace>, name: &str, value: &str) -> io::Result<()> {
     let Some(user_namespace) = user_namespace else {
         return sysctl(name, value);
     };

@@ -28,7 +28,8 @@ use crate::sandbox;
 use crate::shim::{Report, ShimInputs};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
-    Container, ContainerExit, ContainerState, Exit, Process, Sandbox, Started, Stats, User, Written,
+    Container, ContainerExit, ContainerState, DiskUsage, Exit, Process, Sandbox, Started, Stats,
+    User,
 };
 use crate::trial::{Trial, TrialError};
 
@@ -552,7 +553,7 @@ impl Runtime for Shims {
     }
 
     /// Measures the disk usage of the container's writable layer.
-    async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
+    async fn written(&self, id: &str) -> Result<DiskUsage, RuntimeError> {
         let layer = self.shim_inputs(id)?.layer;
         background::on_own_thread(move || Ok(inspect::written(&layer)))
             .await

@@ -20,13 +20,13 @@ pub struct Process {
 
 /// A pod's user namespace.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Users {
+pub struct UserNamespace {
     pub namespace: PathBuf,
     /// The host UID and GID of the pod's root user.
     pub first: u32,
 }
 
-impl Users {
+impl UserNamespace {
     /// A pod has the IDs from 0 to 65535.
     pub const COUNT: u32 = 1 << 16;
 }
@@ -41,7 +41,7 @@ pub struct Sandbox {
     pub uts: Option<PathBuf>,
     pub pid: Option<PathBuf>,
     #[serde(default)]
-    pub users: Option<Users>,
+    pub users: Option<UserNamespace>,
     pub pause: Option<Process>,
     /// The tmpfs that all containers of the pod mount at `/dev/shm`.
     pub shm: Option<PathBuf>,
@@ -160,7 +160,7 @@ pub struct Stats {
 
 /// The disk usage of a container's writable layer. Measuring it walks the whole layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct DiskUsage {
     pub bytes: u64,
     pub inodes: u64,
 }

@@ -21,7 +21,7 @@ pub enum Part {
     /// The nftables rules of Services cannot be applied.
     Rules,
     /// A helper process of the node, such as its DNS server, keeps exiting.
-    Residents,
+    HelperProcesses,
     /// Pods cannot reach DNS, the API or other pods.
     Reachability,
     /// One of the daemon's supervised tasks is down or stalled.

@@ -30,7 +30,9 @@ pub use mounts::mount_table::MountEntry;
 pub use mounts::mounter;
 pub use mounts::mounter::{FileSystem, KernelMounter, Mounter};
 pub use mounts::sub_path::sub_path;
-pub use needs::{Claimed, Needs, Objects, Source, TokenFailure, TokenRequest, env_needs, needs};
+pub use needs::{
+    Claimed, FetchedObjects, Needs, Source, TokenFailure, TokenRequest, env_needs, needs,
+};
 pub use remote::guarantees::missing_guarantees;
 pub use remote::{health, probe, shared};
 pub use setup::{refresh, setup};

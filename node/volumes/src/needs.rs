@@ -56,7 +56,7 @@ pub struct TokenFailure(pub Arc<dyn std::error::Error + Send + Sync>);
 /// The fetched objects. An object that is missing here does not exist in the cluster, unless
 /// `failures` lists it.
 #[derive(Debug, Clone, Default)]
-pub struct Objects {
+pub struct FetchedObjects {
     /// ConfigMaps by name.
     pub config_maps: BTreeMap<String, Arc<ConfigMap>>,
     /// Secrets by name.
@@ -73,7 +73,7 @@ pub struct Objects {
     pub failures: BTreeMap<Source, String>,
 }
 
-impl Objects {
+impl FetchedObjects {
     /// Fails if `source` could not be fetched. Treating that as "not found" would empty an optional
     /// volume.
     pub(crate) fn check_fetched(&self, source: &Source) -> Result<(), Cause> {

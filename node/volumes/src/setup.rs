@@ -3,7 +3,7 @@
 //! The paths are the kubelet's, which CSI drivers and log collectors expect:
 //! `<pod directory>/volumes/kubernetes.io~<kind>/<name>`.
 //!
-//! The caller passes in [`Objects`], the API objects that the volumes need, and [`Facts`], the
+//! The caller passes in [`FetchedObjects`], the API objects that the volumes need, and [`Facts`], the
 //! values that only the node knows, such as its allocatable memory.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 use crate::error::{Cause, VolumeError, io};
 use crate::files::writer;
 use crate::mounts::mounter::{FileSystem, Mounter};
-use crate::needs::Objects;
+use crate::needs::FetchedObjects;
 use crate::remote::nfs;
 use crate::sources::content::{Files, MAX_BYTES, files, fs_group};
 use crate::sources::downward::Facts;
@@ -43,7 +43,7 @@ const MIN_SECRET_BYTES: u64 = 16 << 20;
 pub fn setup(
     pod_dir: &Path,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
     mounter: &dyn Mounter,
 ) -> Result<BTreeMap<String, PathBuf>, Vec<VolumeError>> {
@@ -73,7 +73,12 @@ pub fn setup(
 ///
 /// A volume that is not set up is skipped. After a reboot, a Secret's directory exists without its
 /// tmpfs, and writing to it would put the Secret on disk.
-pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> Vec<VolumeError> {
+pub fn refresh(
+    pod_dir: &Path,
+    pod: &Pod,
+    objects: &FetchedObjects,
+    facts: &Facts,
+) -> Vec<VolumeError> {
     let mut errors = Vec::new();
     for volume in caravel_pod::volumes::used(pod) {
         let dir = volume_dir(pod_dir, volume);
@@ -114,7 +119,7 @@ fn setup_volume(
     pod_dir: &Path,
     volume: &Volume,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
     group: Option<u32>,
     mounter: &dyn Mounter,
@@ -217,7 +222,7 @@ fn empty_dir(
     // After a reboot the directory still exists but is not a mount point, so its mount will be new.
     let is_mount_point = || {
         mounter
-            .below(dir)
+            .mount_points_below(dir)
             .is_ok_and(|all| all.iter().any(|path| path == dir))
     };
     let is_new = is_first_setup || (needs_mount && !is_mount_point());
@@ -316,7 +321,7 @@ mod tests {
             ]}}),
         )
         .unwrap();
-        let mut objects = Objects::default();
+        let mut objects = FetchedObjects::default();
         let mounter = FakeMounter::default();
         let facts = Facts::default();
         let missing = setup(&pod_dir, &pod, &objects, &facts, &mounter).unwrap_err();
@@ -355,7 +360,7 @@ mod tests {
         // A refresh skips the volumes that no container mounts. Such volumes may exist from an
         // earlier release, but this release does not fetch their objects.
         pod.spec.as_mut().unwrap().containers.clear();
-        assert!(refresh(&pod_dir, &pod, &Objects::default(), &facts).is_empty());
+        assert!(refresh(&pod_dir, &pod, &FetchedObjects::default(), &facts).is_empty());
 
         fs::write(host.join("mine"), "stays").unwrap();
         teardown(&pod_dir, &mounter).unwrap();
@@ -387,8 +392,8 @@ mod tests {
     }
 
     /// The objects that `pod_of_all_sources` refers to. Each has `text` as its value.
-    fn objects_with(text: &str) -> Objects {
-        let mut objects = Objects::default();
+    fn objects_with(text: &str) -> FetchedObjects {
+        let mut objects = FetchedObjects::default();
         for name in ["a", "b", "c"] {
             let map = serde_json::from_value(json!({"data": {"file": text}})).unwrap();
             objects.config_maps.insert(name.into(), Arc::new(map));
@@ -530,7 +535,14 @@ mod tests {
             let pod = serde_json::from_value(pod).unwrap();
             let top = tempfile::tempdir().unwrap();
             let mounter = FakeMounter::default();
-            setup(top.path(), &pod, &Objects::default(), &facts, &mounter).unwrap();
+            setup(
+                top.path(),
+                &pod,
+                &FetchedObjects::default(),
+                &facts,
+                &mounter,
+            )
+            .unwrap();
             assert_eq!(
                 Vec::from_iter(mounter.mounts().values().cloned()),
                 [empty_dir, secret].map(|mebibytes: u64| format!("tmpfs size={}", mebibytes << 20)),

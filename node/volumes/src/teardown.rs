@@ -16,7 +16,7 @@ use crate::mounts::mounter::{Mounter, may_block};
 /// Something cannot be unmounted or deleted. The caller should retry later.
 pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
     let mut blocked = Vec::new();
-    for mounted in mounter.below(pod_dir)? {
+    for mounted in mounter.mount_points_below(pod_dir)? {
         // Unmounting can block if the node did not create the volume itself, as with NFS. Only such
         // a volume needs a deadline.
         if !may_block(&mounted) {
@@ -37,7 +37,7 @@ pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf
     }
     // Mounts for this pod may still be running in the background.
     deadline::cancel_below(pod_dir);
-    if let Some(left) = mounter.below(pod_dir)?.first() {
+    if let Some(left) = mounter.mount_points_below(pod_dir)?.first() {
         return Err(io::Error::other(format!(
             "{} is still mounted",
             left.display()

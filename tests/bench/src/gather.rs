@@ -38,7 +38,7 @@ pub async fn run(args: Args) -> Result<()> {
     let nodes = nodes(&args.dir)?;
     let (usages, progress) = (Arc::new(Usages::default()), Arc::new(Progress::default()));
     let gatherer = Gatherer {
-        readings: vec![usages.clone()],
+        handlers: vec![usages.clone()],
         dialer: caravel_gather::Dialer::new(tls_config(&SharedFiles::in_directory(&args.dir))?),
         progress: progress.clone(),
         extra_round: Arc::default(),

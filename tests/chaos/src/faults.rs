@@ -128,7 +128,7 @@ impl Faults {
 
     /// Makes pending slow syncs fail. That is needed before a kill, because a process cannot be
     /// killed while it waits for a sync.
-    pub async fn fail(&mut self, host: &str) -> anyhow::Result<()> {
+    pub async fn fail_pending_syncs(&mut self, host: &str) -> anyhow::Result<()> {
         self.disk_of(host)?.send("fail").await.map(drop)
     }
 

@@ -249,7 +249,7 @@ impl<'a> ScenarioRun<'a> {
         // If the leader's disk is full, the leader fails only after large writes.
         self.write_bulk(async |run: &Self| run.has_other_leader(&former).await)
             .await?;
-        self.until("another server leads", async |run: &Self| {
+        self.wait_until("another server leads", async |run: &Self| {
             run.has_other_leader(&former).await
         })
         .await
@@ -324,7 +324,7 @@ impl<'a> ScenarioRun<'a> {
     async fn cut_power(&mut self, names: Vec<String>, loses_all: bool) -> anyhow::Result<()> {
         for name in &names {
             // Fail any delayed `fsync`, during which the process could not be killed.
-            self.faults.fail(name).await?;
+            self.faults.fail_pending_syncs(name).await?;
         }
         let what = format!("cut the power of {names:?}");
         self.kill(&names, what, LEADER_LOST).await?;
@@ -370,7 +370,7 @@ impl<'a> ScenarioRun<'a> {
         }
     }
 
-    async fn until(
+    async fn wait_until(
         &self,
         what: &str,
         condition: impl AsyncFn(&Self) -> anyhow::Result<bool>,
@@ -417,7 +417,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
-        self.until("all servers are ready", async |run: &Self| {
+        self.wait_until("all servers are ready", async |run: &Self| {
             for host in run.lab.status().await?.servers() {
                 let client = &run.clients[&host.name];
                 if host.running && !client.ready().await {
@@ -454,7 +454,7 @@ impl<'a> ScenarioRun<'a> {
         };
         let read = |operation: &Operation| waited(operation) && operation.action == Action::Read;
         let wrote = |operation: &Operation| waited(operation) && operation.action != Action::Read;
-        self.until(
+        self.wait_until(
             "the resumed server responds to the waiting reads and writes",
             async |run: &Self| Ok(run.load.count(&read) > 0 && run.load.count(&wrote) > 0),
         )
@@ -477,7 +477,7 @@ impl<'a> ScenarioRun<'a> {
         let name = self.name(role)?;
         let client = self.clients[&name].clone();
         let begun = Instant::now();
-        self.until("the server says that it is not ready", async |_: &Self| {
+        self.wait_until("the server says that it is not ready", async |_: &Self| {
             Ok(!client.ready().await)
         })
         .await?;
@@ -515,7 +515,7 @@ impl<'a> ScenarioRun<'a> {
                 && operation.action == Action::Read
                 && matches!(operation.outcome, Outcome::Done { .. })
         };
-        self.until(
+        self.wait_until(
             "writes are refused because of the full disk, and reads served",
             async |run: &Self| Ok(refusals(run) - before >= 20 && run.load.count(&read) >= 20),
         )

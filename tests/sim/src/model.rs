@@ -81,7 +81,7 @@ pub struct Model {
     /// The number of applied membership changes.
     pub memberships: u64,
     /// The number of writes that were skipped because they were planned in another epoch.
-    pub deposed: u64,
+    pub writes_of_other_epoch: u64,
     /// The number of times that the level was raised.
     pub raises: u64,
     /// The number of applied splices.
@@ -212,7 +212,7 @@ impl Model {
                 for proposal in proposals.iter() {
                     let planned = proposal.epoch.map(|epoch| (epoch.term, epoch.node));
                     if planned.is_some_and(|planned| planned != entry_epoch) {
-                        self.deposed += 1;
+                        self.writes_of_other_epoch += 1;
                         continue;
                     }
                     if self.preconditions_hold(&proposal.txn.changes) {
@@ -249,7 +249,7 @@ impl Model {
             return Err(format!("a splice at {id}, and the level is {}", self.level));
         }
         let old = self.objects.get(key).map_or(&[][..], |stored| &stored.json);
-        let (head, tail) = (splice.head as usize, splice.tail as usize);
+        let (head, tail) = (splice.prefix_len as usize, splice.suffix_len as usize);
         if head + tail > old.len() {
             return Err(format!("the splice of {key} at {id} fits no object"));
         }

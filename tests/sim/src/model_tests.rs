@@ -211,8 +211,7 @@ fn a_write_with_a_failed_precondition_or_an_old_epoch_has_no_effect() {
         model.apply(&log_id(SECOND_EPOCH, index), &payload).unwrap();
     }
     assert_eq!(model.revision(), 2);
-    // `deposed` counts the writes that were skipped because of their epoch.
-    assert_eq!(model.deposed, 1);
+    assert_eq!(model.writes_of_other_epoch, 1);
     // This transaction carries no epoch, as if the epoch had been dropped on the way to the new
     // leader. The object still shows that the write was planned in the old epoch.
     let forwarded = batch(None, planned_in_first_epoch("v6"));
@@ -235,8 +234,8 @@ fn splice_entry() -> Payload {
         key: key("a"),
         at: Revision(1),
         splice: Splice {
-            head: common_head as u32,
-            tail: common_tail as u32,
+            prefix_len: common_head as u32,
+            suffix_len: common_tail as u32,
             middle: new.slice(common_head..new.len() - common_tail),
         },
     };

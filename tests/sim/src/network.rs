@@ -544,7 +544,7 @@ impl Transport for SimTransport {
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
         let handle = |peer: Peer, batch| async move {
             peer.propose(batch).await.map_err(|error| match error {
-                ForwardError::Nothing | ForwardError::Full(_) => NoResponse::Refused,
+                ForwardError::NotDelivered | ForwardError::Full(_) => NoResponse::Refused,
                 ForwardError::Unknown => NoResponse::Unknown,
             })
         };
@@ -556,9 +556,9 @@ impl Transport for SimTransport {
             AtMostOnce,
             handle,
         );
-        // `Nothing` means that the write had no effect.
+        // `NotDelivered` means that the write had no effect.
         response.await.map_err(|cause| match cause {
-            NoResponse::Refused => ForwardError::Nothing,
+            NoResponse::Refused => ForwardError::NotDelivered,
             NoResponse::Unknown => ForwardError::Unknown,
         })
     }
@@ -576,7 +576,7 @@ impl Transport for SimTransport {
             Idempotent,
             handle,
         );
-        response.await.map_err(|_| ForwardError::Nothing)
+        response.await.map_err(|_| ForwardError::NotDelivered)
     }
 }
 

@@ -159,7 +159,7 @@ impl World {
         totals.membership_changes = model.memberships;
         totals.level_raises = model.raises;
         totals.spliced_updates = model.splices;
-        totals.loop_writes_deposed += model.deposed;
+        totals.loop_writes_deposed += model.writes_of_other_epoch;
         drop(model);
         totals.seconds = self.now().as_secs();
         let machines = self.0.machines.lock();

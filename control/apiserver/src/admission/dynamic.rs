@@ -34,7 +34,7 @@ use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Store;
 use configuration::{Configuration, Phase};
-use request::{NameAndLabels, Objects, Request};
+use request::{NameAndLabels, NewAndOld, Request};
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -168,7 +168,7 @@ impl<'a> Review<'a> {
         body["apiVersion"] = api_version;
         body["kind"] = kind;
         let no_old_object = Arc::new(Value::Null);
-        let mut objects = Objects::new(request.target.version.clone(), body, no_old_object);
+        let mut objects = NewAndOld::new(request.target.version.clone(), body, no_old_object);
         let mut rounds = Rounds::default();
         for _ in 0..Rounds::COUNT {
             let changed = Box::pin(mutating::round(

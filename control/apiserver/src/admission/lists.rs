@@ -86,7 +86,7 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ("PodSecurity", Immediate(pod_security::enforce)),
     ("PodSecurityLabels", Immediate(pod_security::labels)),
     ("PodResizeValidator", Immediate(resize::fits_node)),
-    ("PriorityClass", Immediate(priority::classes)),
+    ("PriorityClass", Immediate(priority::validate_class_write)),
     (
         "DynamicResourceAllocation",
         Immediate(super::devices::admit),

@@ -12,7 +12,7 @@
 use super::{Admission, New, Old};
 use crate::quota::resource_quota::ledger::Charge;
 use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, time};
-use caravel_pod::resources::{self, ResourceList, limited, requested};
+use caravel_pod::resources::{self, ResourceList, parse_limits, parse_requests};
 use caravel_pod::spec::containers;
 use caravel_registry::policy::{extended_usage, usage};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, ResourceRequirements};
@@ -119,8 +119,11 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
 /// `limits.cpu for: a,b; limits.memory for: a`.
 fn missing_requirements(pod: &PodSpec, hard: &ResourceList) -> Option<String> {
     let specifies = |resources: &Option<ResourceRequirements>, name: &str| {
-        usage::by_quota_names(requested(resources.as_ref()), limited(resources.as_ref()))
-            .contains_key(name)
+        usage::by_quota_names(
+            parse_requests(resources.as_ref()),
+            parse_limits(resources.as_ref()),
+        )
+        .contains_key(name)
     };
     let mut missing = Vec::new();
     // `COMPUTE` lists the CPU and memory resources. A pod-level value is enough for all containers.

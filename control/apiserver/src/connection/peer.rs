@@ -82,7 +82,7 @@ impl Peer {
         let not_after = (*self.not_after.get_or_init(parse))?;
         Some(
             not_after
-                .duration_since(caravel_api::clock::system())
+                .duration_since(caravel_api::clock::trusted())
                 .unwrap_or_default(),
         )
     }

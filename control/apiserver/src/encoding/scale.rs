@@ -12,9 +12,13 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
     let (desired, observed, selector) = match caravel_registry::replicas(resource_type) {
         Some(paths) => {
             // `found` reads the status, and `wanted` reads the spec.
-            let (observed, selector) = paths.found(value).map_err(|error| error.to_string())?;
+            let (observed, selector) = paths
+                .status_replicas_and_selector(value)
+                .map_err(|error| error.to_string())?;
             (
-                paths.wanted(value).map_err(|error| error.to_string())?,
+                paths
+                    .spec_replicas(value)
+                    .map_err(|error| error.to_string())?,
                 observed,
                 selector,
             )

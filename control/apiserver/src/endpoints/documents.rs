@@ -21,7 +21,7 @@ pub(crate) struct Documents(Mutex<VecDeque<(String, Bytes)>>);
 impl Documents {
     pub(crate) async fn body(&self, document: &Document) -> Result<Bytes, ApiError> {
         // A "written" document already holds its serialized form, and needs no cache.
-        if document.is_written() {
+        if document.is_encoded() {
             return Ok(document.body());
         }
         let mut cache = self.0.lock().await;

@@ -30,7 +30,7 @@ pub(crate) struct Reviews {
     /// Verifies the tokens that the cluster issued.
     pub authenticator: Arc<Authenticator>,
     /// Verifies the tokens of OIDC providers.
-    pub authentication: Arc<OidcAuthenticator>,
+    pub oidc: Arc<OidcAuthenticator>,
 }
 
 fn to_wire_user(user: &UserInfo) -> WireUser {
@@ -207,10 +207,7 @@ async fn review_token(
         // The cluster did not issue this token, so try the OIDC providers.
         Err(error @ caravel_auth::AuthnError::Token(_)) => {
             let api_audiences = reviews.authority.tokens().default_audiences().to_vec();
-            let found = reviews
-                .authentication
-                .review(token, audiences, &api_audiences)
-                .await;
+            let found = reviews.oidc.review(token, audiences, &api_audiences).await;
             found.unwrap_or_else(|| Err(error.to_string()))
         }
         Err(error) => Err(error.to_string()),

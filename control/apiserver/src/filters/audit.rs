@@ -231,7 +231,7 @@ impl PendingEvent {
             Ok(Some(json)) => json,
             Ok(None) => return None,
             Err(Truncated) => {
-                self.event.truncated();
+                self.event.mark_truncated();
                 return None;
             }
         };
@@ -240,7 +240,7 @@ impl PendingEvent {
             .body_bytes
             .take(self.holder.clone(), json.get().len())
         else {
-            self.event.truncated();
+            self.event.mark_truncated();
             return None;
         };
         permits.push(permit);
@@ -300,7 +300,7 @@ impl AuditContext {
     /// Records the authenticated user, and selects the policy's rule for that user. Impersonation does not change the rule.
     pub(crate) async fn authenticated(&mut self, context: &RequestContext) {
         if let Some(pending) = &mut self.0 {
-            pending.event.user(&context.user);
+            pending.event.set_user(&context.user);
             pending.holder = context.holder();
             pending.apply_policy(Some(&context.user), context);
             pending.write(Stage::RequestReceived).await;
@@ -333,7 +333,9 @@ impl AuditContext {
             && pending.records_body(Level::RequestResponse, context)
         {
             // The status is recorded first, because the client may disconnect during the copy.
-            pending.event.outcome(response.status().as_u16(), outcome);
+            pending
+                .event
+                .set_outcome(response.status().as_u16(), outcome);
             pending.response = Some(Box::pin(Captured::of_response(response)).await);
         }
     }
@@ -369,7 +371,9 @@ impl AuditContext {
         let Some(mut pending) = self.0.take() else {
             return response;
         };
-        pending.event.outcome(response.status().as_u16(), &outcome);
+        pending
+            .event
+            .set_outcome(response.status().as_u16(), &outcome);
         let is_upgrade = response.status().as_u16() == 101;
         // A long-running request that has failed is over, like an ordinary request.
         let stays_open = is_long_running && (response.status().is_success() || is_upgrade);
@@ -398,7 +402,7 @@ impl AuditContext {
     /// no later record, because the end of the call cannot be observed here.
     pub(crate) async fn record_call_start(mut self) {
         if let Some(mut pending) = self.0.take() {
-            pending.event.outcome(200, &Outcome::Responded);
+            pending.event.set_outcome(200, &Outcome::Responded);
             pending.write_started().await;
         }
     }

@@ -182,7 +182,7 @@ impl FlowControl {
         self.retry_after.lock().clear();
         for level in &config.levels {
             let seats = pool.position(&level.name).map_or(0, |at| pool.nominal(at));
-            self.metrics.nominal(&level.name, seats);
+            self.metrics.set_nominal_seats(&level.name, seats);
         }
         drop(pool);
         Capacity::dispatch(&self.capacity);

@@ -255,7 +255,7 @@ fn build_router(config: &Config, shared: &Shared) -> Result<Router, ConfigError>
             store: store.clone(),
             authority: authority.clone(),
             authenticator: shared.authenticator.clone(),
-            authentication: shared.oidc.clone(),
+            oidc: shared.oidc.clone(),
         },
         tunnels: Tunnels {
             store: store.clone(),

@@ -147,7 +147,7 @@ mod tests {
         };
         inherited.add_secret_token(samples().secret.as_bytes(), "first");
         // Create the new cluster's keys, with a CA that the old server CA cross-signs.
-        let migrated = Authority::succeed(server.cert_pem(), &key, inherited).unwrap();
+        let migrated = Authority::create_successor(server.cert_pem(), &key, inherited).unwrap();
         let rotating = migrated.rotated().unwrap();
         let finished = rotating.clone().finished();
         (client, [migrated.to_pem(), rotating, finished])

@@ -25,7 +25,7 @@ pub const SECRET_TYPE: &str = "caravel.dev/join-token";
 pub const SECRET_NAMESPACE: &str = "kube-system";
 const SECRET_KEY: &str = "token.json";
 /// The maximum length of a token's description, in bytes.
-pub const DESCRIPTION: usize = 256;
+pub const MAX_DESCRIPTION_BYTES: usize = 256;
 /// The default lifetime of a token, as in kubeadm.
 pub const TTL_HOURS: u64 = 24;
 
@@ -195,12 +195,12 @@ pub fn create(
         id: random(6),
         secret: random(16),
     };
-    let stored = store(&token, scope, expires, description);
+    let stored = to_stored(&token, scope, expires, description);
     (token, stored)
 }
 
 /// The stored form of a token, such as one whose secret the administrator chose (`--token`).
-pub fn store(
+pub fn to_stored(
     token: &JoinToken,
     scope: Scope,
     expires: Option<u64>,

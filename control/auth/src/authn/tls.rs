@@ -34,7 +34,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// The time at which a server verifies certificates. If the machine's own clock is wrong, this is
 /// the time that the cluster's servers agree on.
 pub fn now() -> UnixTime {
-    let since_epoch = caravel_api::clock::system().duration_since(std::time::UNIX_EPOCH);
+    let since_epoch = caravel_api::clock::trusted().duration_since(std::time::UNIX_EPOCH);
     UnixTime::since_unix_epoch(since_epoch.unwrap_or_default())
 }
 

@@ -46,7 +46,7 @@ impl Predecessors {
 pub struct Lineage {
     pub(super) ca: Arc<Ca>,
     pub(super) predecessors: Predecessors,
-    pub(super) clients: Arc<dyn ClientCertVerifier>,
+    pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl Lineage {
@@ -54,7 +54,7 @@ impl Lineage {
         let mut roots = vec![ca.der().clone()];
         roots.extend(predecessors.trusted.iter().flat_map(|pem| parse_pem(pem)));
         Ok(Self {
-            clients: tls::chain_verifier(&roots)?,
+            client_verifier: tls::chain_verifier(&roots)?,
             ca,
             predecessors,
         })
@@ -111,7 +111,7 @@ impl Lineage {
 
     /// Whether a client's chain, leaf first, is valid now.
     pub fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        is_valid(&*self.clients, chain)
+        is_valid(&*self.client_verifier, chain)
     }
 }
 

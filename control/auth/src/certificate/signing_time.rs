@@ -30,7 +30,7 @@ static LATEST: PerHost<Mutex<(SystemTime, Instant)>> =
     PerHost::new(|| Mutex::new((SystemTime::UNIX_EPOCH + EARLIEST, Instant::now())));
 
 pub fn now() -> SystemTime {
-    observe(clock::system())
+    observe(clock::trusted())
 }
 
 /// Records a reading of the wall clock, taken by this process or stored by an earlier one, and
@@ -54,7 +54,7 @@ pub fn reset(time: SystemTime) {
 
 /// Whether the wall clock is more than a day behind the signing time.
 pub fn clock_is_behind() -> bool {
-    now() > clock::system() + DAY
+    now() > clock::trusted() + DAY
 }
 
 /// Whether one of the server's own certificates, issued at `issued`, is due for renewal.

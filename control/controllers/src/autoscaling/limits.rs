@@ -195,7 +195,7 @@ fn rate_limit(
         return current;
     }
     let allowed = rules.policies.iter().flatten().map(|policy| {
-        let before = current.saturating_sub(memory.change(at, seconds(policy.period_seconds)));
+        let before = current.saturating_sub(memory.net_change(at, seconds(policy.period_seconds)));
         // Use integers: with floating-point error, ten percent of 100 would round up to 11.
         let hundredths_at = |percent: i64| i64::from(before) * percent;
         match (policy.type_.as_str(), direction) {

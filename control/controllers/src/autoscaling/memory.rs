@@ -90,7 +90,7 @@ impl Memory {
     }
 
     /// Records a rescale.
-    pub fn changed(&mut self, at: Moment, by: i32) {
+    pub fn record_rescale(&mut self, at: Moment, by: i32) {
         push_bounded(&mut self.changes, (at, by));
     }
 
@@ -100,7 +100,7 @@ impl Memory {
     }
 
     /// The net change of replicas within `period` before `at`.
-    pub fn change(&self, at: Moment, period: Duration) -> i32 {
+    pub fn net_change(&self, at: Moment, period: Duration) -> i32 {
         within(&self.changes, at, period).fold(0, i32::saturating_add)
     }
 }
@@ -139,7 +139,7 @@ mod tests {
         let mut memory = Memory::default();
         for second in 0..5000 {
             memory.recommend(SECOND * second, second as i32);
-            memory.changed(SECOND * second, if second % 2 == 0 { 2 } else { -1 });
+            memory.record_rescale(SECOND * second, if second % 2 == 0 { 2 } else { -1 });
         }
         let at = SECOND * 4999;
         assert_eq!(
@@ -147,7 +147,7 @@ mod tests {
             [4999, 4998, 4997]
         );
         assert_eq!(memory.recommended(at, Duration::ZERO).count(), 0);
-        assert_eq!(memory.change(at, SECOND * 4), 2);
+        assert_eq!(memory.net_change(at, SECOND * 4), 2);
         assert_eq!(memory.recommended.len(), 3601);
     }
 
@@ -169,8 +169,8 @@ mod tests {
         );
         assert_eq!(
             (
-                memory.change(SECOND * 100, SECOND * 10),
-                memory.change(SECOND * 100, SECOND * 11)
+                memory.net_change(SECOND * 100, SECOND * 10),
+                memory.net_change(SECOND * 100, SECOND * 11)
             ),
             (0, 4)
         );

@@ -67,7 +67,7 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Clears the timelines and signals when the future of [`Autoscaler::run`] is dropped. A spawned
+/// Clears the timelines and signals when the future of [`AutoscalerController::run`] is dropped. A spawned
 /// task must not own this guard, because an aborted task may be dropped after this server has
 /// become the leader again, and would then clear the new state.
 struct ClearOnDrop {
@@ -84,7 +84,7 @@ impl Drop for ClearOnDrop {
 
 /// The inputs of the HorizontalPodAutoscaler controller.
 #[derive(Clone)]
-pub struct Autoscaler {
+pub struct AutoscalerController {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
     pub api: Arc<dyn Api>,
@@ -95,7 +95,7 @@ pub struct Autoscaler {
     pub signals: Arc<Signals>,
 }
 
-impl Autoscaler {
+impl AutoscalerController {
     /// Runs for as long as this server is the leader. It returns only if one of its loops has
     /// failed.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
@@ -315,7 +315,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
                 apply_rescale(shared, &target, &observed, &decision, &rescale, history).await;
             if result.is_ok() {
                 tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
-                memory.changed(monotonic, rescale.to - rescale.from);
+                memory.record_rescale(monotonic, rescale.to - rescale.from);
                 memory.history.add(now, rescale.to - rescale.from);
             }
             decision.record_rescale(result.map_err(|error| error.to_string()));

@@ -313,7 +313,7 @@ impl Planner<'_> {
                 propagation: Some(Propagation::Background),
                 ..Deletion::default()
             },
-            note: None,
+            events: None,
         };
         delete.with_events(WriteEvents {
             about: reference(self.cron_job),

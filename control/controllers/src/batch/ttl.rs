@@ -59,7 +59,7 @@ fn reconcile(
                 .map(|entry| entry.revision),
             ..Deletion::default()
         },
-        note: None,
+        events: None,
     });
     Ok(plan)
 }

@@ -64,7 +64,7 @@ fn reconcile(
                 revision: Some(entry.revision),
                 ..Deletion::default()
             },
-            note: None,
+            events: None,
         });
     let mut plan = Plan::of(expired.collect());
     // Reconcile again in a second if the batch was full, because more Events may have expired.

@@ -28,17 +28,15 @@ pub(crate) fn operation(
     context: &ReconcileContext<'_>,
     operation: Operation,
 ) -> Option<Action> {
-    // `settings.answered` lists the group versions of the metrics APIs.
     let is_metrics = |group: &str| {
         context
             .settings
-            .answered
+            .metrics_apis
             .iter()
             .any(|(metrics_group, _)| *metrics_group == group)
     };
-    // `small` lists all objects of a kind that has few. An APIService belongs to an extension
-    // server if it names a Service.
-    let mut api_services = cluster.small::<APIService>(None);
+    // An APIService belongs to an extension server if it names a Service.
+    let mut api_services = cluster.list_small_kind::<APIService>(None);
     api_services
         .any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))
         .then_some(Action::Extensions(operation))

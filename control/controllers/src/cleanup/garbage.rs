@@ -441,7 +441,7 @@ fn delete(cluster: &Cluster, entry: &Entry, propagation: Propagation) -> Option<
             revision: Some(entry.revision),
             ..Deletion::default()
         },
-        note: None,
+        events: None,
     })
 }
 

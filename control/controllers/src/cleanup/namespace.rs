@@ -215,7 +215,7 @@ fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
             propagation: Some(Propagation::Background),
             ..Deletion::default()
         },
-        note: None,
+        events: None,
     }
 }
 

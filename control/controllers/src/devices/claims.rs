@@ -172,7 +172,7 @@ pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
 
 /// Builds the metadata of a new claim that a pod owns. Its `generateName` is `<pod>-<purpose>-`. If
 /// that prefix is too long, both parts are shortened in proportion, so that they stay recognizable.
-pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
+pub fn new_claim_metadata(pod: &Pod, purpose: &str) -> ObjectMeta {
     /// The length to shorten to. It leaves room for a hyphen and five random characters within the
     /// 63 characters of a DNS label.
     const MAX_PREFIX: usize = 57;
@@ -202,7 +202,7 @@ mod tests {
         for (name_length, purpose_length) in [(1, 63), (253, 1), (253, 63)] {
             let pod = serde_json::json!({"metadata": {"name": "p".repeat(name_length)}});
             let purpose = "c".repeat(purpose_length);
-            let metadata = generated(&serde_json::from_value(pod).unwrap(), &purpose);
+            let metadata = new_claim_metadata(&serde_json::from_value(pod).unwrap(), &purpose);
             let name = metadata.generate_name.unwrap() + "x";
             assert!(
                 caravel_api::names::dns_subdomain(&name).is_empty(),

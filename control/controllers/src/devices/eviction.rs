@@ -213,8 +213,7 @@ fn eviction_time(
     node: Option<&str>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    // `small` lists all objects of a kind that has only a few.
-    let rules: Vec<_> = cluster.small::<DeviceTaintRule>(None).collect();
+    let rules: Vec<_> = cluster.list_small_kind::<DeviceTaintRule>(None).collect();
     let times = claims::results(allocation).iter().filter_map(|result| {
         let slices = slices_if_tainted(cluster, result, node);
         let device = find_in_newest_generation(&slices, &result.device);

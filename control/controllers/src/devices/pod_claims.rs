@@ -263,7 +263,7 @@ fn create_claim(pod: &Pod, entry_name: &str, template: &ResourceClaimTemplate) -
     let template_metadata = template_spec.metadata.unwrap_or_default();
     let mut annotations = template_metadata.annotations.unwrap_or_default();
     annotations.insert(ENTRY_ANNOTATION.to_owned(), entry_name.to_owned());
-    let mut metadata = claims::generated(pod, entry_name);
+    let mut metadata = claims::new_claim_metadata(pod, entry_name);
     metadata.labels = template_metadata.labels;
     metadata.annotations = Some(annotations);
     let claim = ResourceClaim {

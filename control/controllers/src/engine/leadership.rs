@@ -70,11 +70,11 @@ impl Leadership {
                 self.revision_clock.reset_ages(now);
             }
             self.slow_namespaces.lock().retain(|_, until| *until > now);
-            let before = clock::Reading::new(clock::system());
+            let before = clock::Reading::new(clock::trusted());
             sleep(TICK).await;
             // This is the earlier reading plus the monotonic time that has passed since.
             let expected = before.now();
-            if !clock::agree(expected, clock::system()) {
+            if !clock::agree(expected, clock::trusted()) {
                 self.clock_jumped.send_replace(());
             }
         }

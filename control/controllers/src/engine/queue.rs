@@ -261,7 +261,7 @@ impl Queue {
     /// Publishes the queue's depth, its counts of adds and retries, and the ages of the busy keys.
     pub fn publish_metrics(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
-        metric.tell(self.waiting.len(), adds, retries);
+        metric.record_activity(self.waiting.len(), adds, retries);
         let ages = self
             .busy
             .iter()

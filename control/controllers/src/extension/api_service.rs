@@ -58,7 +58,7 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
     // The group versions of the built-in metrics APIs, which have no stored objects.
-    let metrics_apis = &context.settings.answered;
+    let metrics_apis = &context.settings.metrics_apis;
     // The priority of each served group version.
     let mut served: BTreeMap<(&str, &str), i32> = BTreeMap::new();
     for resource_type in catalog.resource_types() {
@@ -77,8 +77,7 @@ fn reconcile(
     }
 
     let mut plan = Plan::nothing();
-    // `small` lists all objects of a kind that has only a few.
-    let existing: Vec<_> = cluster.small::<APIService>(None).collect();
+    let existing: Vec<_> = cluster.list_small_kind::<APIService>(None).collect();
     // Each existing APIService removes its group version from `missing`.
     let mut missing = served;
     for api in &existing {
@@ -137,7 +136,7 @@ fn delete_if_unchanged(api: &APIService) -> Action {
             revision: resource_version.and_then(|text| text.parse().ok()),
             ..Deletion::default()
         },
-        note: None,
+        events: None,
     }
 }
 
@@ -180,7 +179,7 @@ mod tests {
     #[tokio::test]
     async fn the_managed_label_is_removed_from_an_add_ons_api_service() {
         let settings = crate::Settings {
-            answered: vec![("m", "v1")],
+            metrics_apis: vec![("m", "v1")],
             ..Default::default()
         };
         // Each case has the APIService's `spec.service`, and the labels of each expected update.

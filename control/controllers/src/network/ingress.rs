@@ -13,8 +13,8 @@ use std::sync::Arc;
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, Selector};
 use caravel_ingress_rules::{
-    CLASS, NODE_SELECTOR, budget, claims, extras, gateways, is_built_in, is_ours, node_selector,
-    served,
+    CLASS, NODE_SELECTOR, budget, claims, extras, gateways, is_built_in, is_recorded_as_ours,
+    node_selector, served,
 };
 use caravel_ingress_rules::{SERVE_TRAEFIK, TRAEFIK, is_served};
 use caravel_ingress_rules::{class_name, has_our_controller, settings::Settings};
@@ -76,7 +76,7 @@ fn class_key_if(is_affected: bool) -> Vec<ObjectName> {
 
 /// The Ingresses that have the built-in class or are annotated with an alias, in key order.
 pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
-    static BUILT_IN: Index<Ingress> = Index::new(|ingress| mark_if(is_ours(ingress)));
+    static BUILT_IN: Index<Ingress> = Index::new(|ingress| mark_if(is_recorded_as_ours(ingress)));
     cluster.lookup(&BUILT_IN, None, MARKED)
 }
 
@@ -100,7 +100,9 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
         // An alias works only while the built-in class exists. The same holds for the class
         // `traefik`, which is served while no IngressClass has that name.
         let any_namespace = None;
-        let all_classes = changed.cluster.small::<IngressClass>(any_namespace);
+        let all_classes = changed
+            .cluster
+            .list_small_kind::<IngressClass>(any_namespace);
         let aliases = all_classes.filter(|class| has_our_controller(class));
         affected_classes.extend(aliases.filter_map(|class| class.metadata.name.clone()));
         affected_classes.push(TRAEFIK.to_owned());
@@ -161,7 +163,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let nodes = changed.cluster.view::<Summaries<ProxyAddresses>>();
-    let Some(proxy_nodes) = selector(changed.cluster) else {
+    let Some(proxy_nodes) = proxy_node_selector(changed.cluster) else {
         return Vec::new();
     };
     let selected = nodes
@@ -183,9 +185,9 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// their addresses, so those that are up to date need not be read.
 fn with_outdated_addresses(cluster: &Cluster) -> Vec<ObjectName> {
     static BY_ADDRESSES: Index<Ingress> = Index::new(|ingress| {
-        Vec::from_iter(is_ours(ingress).then(|| digest(status_addresses(ingress))))
+        Vec::from_iter(is_recorded_as_ours(ingress).then(|| digest(status_addresses(ingress))))
     });
-    let Some(proxy_nodes) = selector(cluster) else {
+    let Some(proxy_nodes) = proxy_node_selector(cluster) else {
         return Vec::new();
     };
     let current = digest(&current_addresses(cluster, &proxy_nodes));
@@ -210,7 +212,7 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
 }
 
 /// The selector of the nodes that serve Ingresses, or `None` without the built-in class.
-pub(super) fn selector(cluster: &Cluster) -> Option<Selector> {
+pub(super) fn proxy_node_selector(cluster: &Cluster) -> Option<Selector> {
     let class = cluster.get::<IngressClass>(&class_key()).ok().flatten()?;
     is_built_in(&class).then(|| node_selector(&class))
 }
@@ -231,7 +233,7 @@ fn reconcile(
 }
 
 fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
-    let Some(proxy_nodes) = selector(cluster) else {
+    let Some(proxy_nodes) = proxy_node_selector(cluster) else {
         return Ok(Plan::nothing());
     };
     let Some(ingress) = cluster.get::<Ingress>(key)? else {
@@ -239,8 +241,8 @@ fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undeco
     };
     let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
     let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
-    // `is_ours` reads only the Ingress, so it is outdated if an alias has appeared or disappeared.
-    let is_recorded_as_ours = is_ours(&ingress);
+    // `is_recorded_as_ours` reads only the Ingress, so it is outdated if an alias has appeared or disappeared.
+    let is_recorded_as_ours = is_recorded_as_ours(&ingress);
     let mut plan = Plan::nothing();
     if is_class_served {
         let addresses = current_addresses(cluster, &proxy_nodes);
@@ -337,7 +339,7 @@ fn annotated(cluster: &Cluster, class: &IngressClass, proxy_nodes: &Selector) ->
     let mut wanted = class.clone();
     if annotation(&class.metadata, AUTOMATIC) == Some("true") {
         // Aliases do not keep the class from being the default, unless one is the default itself.
-        let has_no_rival = cluster.small::<IngressClass>(None).all(|other| {
+        let has_no_rival = cluster.list_small_kind::<IngressClass>(None).all(|other| {
             let is_default = annotation(&other.metadata, IS_DEFAULT) == Some("true");
             is_built_in(&other) || (has_our_controller(&other) && !is_default)
         });

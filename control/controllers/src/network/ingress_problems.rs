@@ -21,10 +21,10 @@ use caravel_ingress_rules::htpasswd::{self, Layout};
 use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::shared_ports::Owner;
 use caravel_ingress_rules::{
-    Backend, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Rules, SecretNames, certificate, is_ours,
-    secret_names,
+    Backend, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Rules, SecretNames, certificate,
+    is_recorded_as_ours, secret_names,
 };
-use caravel_net::balancer::granted_ports;
+use caravel_net::balancer::exclusive_ports;
 use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
@@ -47,7 +47,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 1,
     // For each changed object, these functions return the keys to reconcile.
     wakes: &[
-        on::<Ingress>(of_ingress),
+        on::<Ingress>(affected_by_ingress),
         on::<Secret>(affected_by_secret),
         on::<Service>(affected_by_service),
         on::<IngressClass>(affected_by_class),
@@ -70,7 +70,7 @@ const SECRET_LIMITS: &str = "secret-limits";
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
     let auth_secret = auth_users(ingress).map(|(_, secret)| secret.name);
     let names = secret_names(ingress).map(str::to_owned).chain(auth_secret);
-    names.filter(|_| is_ours(ingress)).collect()
+    names.filter(|_| is_recorded_as_ours(ingress)).collect()
 });
 
 static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
@@ -90,7 +90,7 @@ fn object_names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<Object
 }
 
 /// Returns the keys to reconcile after a change to an Ingress.
-fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn affected_by_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [old_rules, new_rules] =
         before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
     if old_rules == new_rules {
@@ -156,7 +156,7 @@ fn affected_by_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// One of the proxy's ports that this LoadBalancer Service was granted, if any.
 fn proxy_port(service: &Service) -> Option<caravel_net::Port> {
-    granted_ports(service)
+    exclusive_ports(service)
         .into_iter()
         .find(|port| INGRESS_PORTS.contains(port))
 }
@@ -214,7 +214,7 @@ fn reconcile(
         }
     } else if let Some(ingress) = cluster
         .get::<Ingress>(key)?
-        .filter(|ingress| is_ours(ingress))
+        .filter(|ingress| is_recorded_as_ours(ingress))
     {
         let found = problems(cluster, key, context.now)?;
         plan.actions.extend(events(&ingress, found));

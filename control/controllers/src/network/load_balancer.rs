@@ -103,8 +103,9 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Instead, the key is enqueued if no Ingress sorts before the changed Ingress. If several
 /// Ingresses are added or removed together, that is true for at least one of them.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = before_and_after::<Ingress>(changed)
-        .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
+    let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
+        ingress.is_some_and(|ingress| caravel_ingress_rules::is_recorded_as_ours(&ingress))
+    });
     let mut ingresses = ingress::built_in(changed.cluster);
     enqueue_if(
         before != after

@@ -31,10 +31,9 @@ pub const CONTROLLER: Controller = Controller {
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// Enqueues all ServiceCIDRs, since one may cover the addresses of another. `small` lists all
-/// objects of a kind that has only few.
+/// Enqueues all ServiceCIDRs, since one may cover the addresses of another.
 fn all_cidrs(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let cidrs = changed.cluster.small::<ServiceCIDR>(None);
+    let cidrs = changed.cluster.list_small_kind::<ServiceCIDR>(None);
     cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
 
@@ -44,7 +43,7 @@ fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
     }
-    let cidrs = changed.cluster.small::<ServiceCIDR>(None);
+    let cidrs = changed.cluster.list_small_kind::<ServiceCIDR>(None);
     let terminating = cidrs.filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
     terminating.map(|cidr| name_of(&*cidr)).collect()
 }
@@ -116,7 +115,7 @@ fn reconcile(
 /// Whether the range has an allocated address that no other ServiceCIDR covers.
 fn is_needed(cluster: &Cluster, terminating: &ServiceCIDR) -> bool {
     let mut others = Vec::new();
-    for other in cluster.small::<ServiceCIDR>(None) {
+    for other in cluster.list_small_kind::<ServiceCIDR>(None) {
         if other.metadata.deletion_timestamp.is_none() {
             others.extend(networks(&other));
         }

@@ -35,7 +35,7 @@ pub fn may_share(service: &Service) -> bool {
 
 /// Which of the ports 80 and 443 a Service has on the nodes' addresses, shared or exclusively.
 pub fn held(service: &Service) -> BTreeSet<Port> {
-    let exclusive = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
+    let exclusive = &balancer::exclusive_ports(service) & &INGRESS_PORTS.into();
     &exclusive | &balancer::shared_ports(service)
 }
 

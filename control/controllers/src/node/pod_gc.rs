@@ -145,7 +145,7 @@ fn force_delete(pod: &Pod) -> Action {
             grace_seconds: Some(0),
             ..Deletion::default()
         },
-        note: None,
+        events: None,
     }
 }
 

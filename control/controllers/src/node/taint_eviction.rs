@@ -117,8 +117,7 @@ fn reconcile(
         return Ok(plan);
     }
     let mut plan = Plan::nothing();
-    // This also adds the pod's timers to the plan.
-    let time_left = timers::left(&pod, &time_limits, context, &mut plan);
+    let time_left = timers::schedule_and_get_time_left(&pod, &time_limits, context, &mut plan);
     if !time_left.is_zero() {
         plan.actions.extend(timers::mark(&pod, context.now));
         // Reconcile again when the time is up, and not before.

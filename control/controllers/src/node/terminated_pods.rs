@@ -137,7 +137,7 @@ fn reconcile(
                     grace_seconds: Some(0),
                     ..Deletion::default()
                 },
-                note: None,
+                events: None,
             });
         }
     }

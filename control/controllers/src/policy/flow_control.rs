@@ -52,10 +52,10 @@ fn reconcile(
         }));
     }
     let mut plan = Plan::of(actions);
-    // Update the conditions only once the defaults are in place. `small` lists all objects of the
-    // kind, and `isolate` keeps one refused update from stopping the others.
+    // Update the conditions only once the defaults are in place. `isolate` keeps one refused update
+    // from stopping the others.
     if plan.actions.is_empty() {
-        for schema in cluster.small::<FlowSchema>(None) {
+        for schema in cluster.list_small_kind::<FlowSchema>(None) {
             plan.isolate(update_dangling_condition(cluster, &schema, context.now));
         }
     }

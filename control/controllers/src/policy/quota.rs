@@ -65,7 +65,7 @@ fn expiry(pod: &Arc<Entry>) -> Option<Timestamp> {
 }
 
 fn quotas(cluster: &Cluster, namespace: Option<&str>) -> Vec<ObjectName> {
-    let quotas = cluster.small::<ResourceQuota>(namespace);
+    let quotas = cluster.list_small_kind::<ResourceQuota>(namespace);
     quotas.map(|quota| name_of(&*quota)).collect()
 }
 

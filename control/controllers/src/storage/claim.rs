@@ -282,8 +282,7 @@ fn reconcile_unbound(
         return Ok(bind(claim, &volume));
     }
     if !has_class(claim) {
-        // `small` lists all objects of a kind that has only few.
-        let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();
+        let classes: Vec<_> = cluster.list_small_kind::<StorageClass>(None).collect();
         // A class became the default after the claim was created.
         if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
             let mut with_class = claim.clone();

@@ -370,7 +370,7 @@ fn new_volume(
                 ..LocalVolumeSource::default()
             }),
             node_affinity: Some(VolumeNodeAffinity {
-                required: Some(only(node, &node_name)),
+                required: Some(node_affinity(node, &node_name)),
             }),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: class.metadata.name.clone(),
@@ -395,7 +395,7 @@ pub fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
 }
 
 /// The node affinity that restricts a volume to the node with this name.
-pub fn only(node: &Node, name: &str) -> NodeSelector {
+pub fn node_affinity(node: &Node, name: &str) -> NodeSelector {
     let rule = |key: &str, value: &str| NodeSelectorRequirement {
         key: key.to_owned(),
         operator: "In".to_owned(),
@@ -425,7 +425,7 @@ mod tests {
     fn a_label_cannot_move_a_volume_to_another_node() {
         // The node `own` has given itself the hostname label of the node `victim`.
         let node = json!({"metadata": {"labels": {super::HOSTNAME: "victim"}}});
-        let selector = super::only(&serde_json::from_value(node).unwrap(), "own");
+        let selector = super::node_affinity(&serde_json::from_value(node).unwrap(), "own");
         let term = caravel_pod::placement::NodeTerm::read(&selector.node_selector_terms[0]);
         let labels = [(super::HOSTNAME.to_owned(), "victim".to_owned())].into();
         assert!(term.matches("own", &labels));

@@ -444,14 +444,14 @@ impl Simulation {
                 resource_type: kind.into(),
                 name: ObjectName::new(namespace, name),
                 how: Default::default(),
-                note: None,
+                events: None,
             }
         } else {
             Action::Create {
                 resource_type: kind.into(),
                 namespace: namespace.to_owned(),
                 object: object.into(),
-                note: None,
+                events: None,
             }
         };
         let _ = self.executor.apply(epoch, "user", action).await;

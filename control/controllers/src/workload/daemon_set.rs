@@ -65,8 +65,7 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && changed.previous.is_some_and(same) {
         return Vec::new();
     }
-    // `small` lists all objects of a kind that has only a few objects.
-    let sets = changed.cluster.small::<DaemonSet>(None);
+    let sets = changed.cluster.list_small_kind::<DaemonSet>(None);
     sets.map(|set| name_of(&*set)).collect()
 }
 

@@ -7,11 +7,11 @@ use caravel_adapter::{Adapter, Inventory, PodSeries, Prometheus, PrometheusConfi
 use caravel_api::Meta;
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
-use caravel_gather::{Answer, Gatherer, Progress, Reading};
+use caravel_gather::{Answer, EndpointHandler, Gatherer, Progress};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics};
 use caravel_scrape::exposition::{Format, parse};
 use caravel_scrape::wire::SeriesRequest;
-use caravel_scrape::{Recorded, Windows};
+use caravel_scrape::{PageIdentity, Windows};
 use caravel_store::Store;
 use http::Request;
 use http_body_util::BodyExt;
@@ -52,7 +52,7 @@ async fn start_cluster(adapter: &Arc<Adapter>) -> Cluster {
         }),
     ];
     let gatherer = Gatherer {
-        readings: Vec::new(),
+        handlers: Vec::new(),
         dialer: config.dialer.clone(),
         progress: progress.clone(),
         extra_round: Arc::default(),
@@ -128,7 +128,7 @@ fn recent_samples() -> Windows {
         (0, "done_total 100\njobs 4\nodd NaN\n"),
         (15_000, "done_total 130\njobs 5\nodd NaN\n"),
     ] {
-        let pod = Recorded {
+        let pod = PageIdentity {
             key: "u".into(),
             namespace: "shop".into(),
             pod: "web".into(),

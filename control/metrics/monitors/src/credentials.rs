@@ -31,7 +31,7 @@ impl CredentialSettings {
     /// to `findings`.
     pub fn read(endpoint: &mut Fields, findings: &mut Vec<Finding>) -> Result<Self, MonitorError> {
         let mut methods = Vec::new();
-        let mut basic = endpoint.object("basicAuth")?;
+        let mut basic = endpoint.take_object("basicAuth")?;
         let user = Reference::secret(&mut basic, "username")?;
         let password = Reference::secret(&mut basic, "password")?;
         if user.is_some() || password.is_some() {
@@ -42,8 +42,8 @@ impl CredentialSettings {
         let bearer = Reference::secret(endpoint, "bearerTokenSecret")?;
         methods.extend(bearer.map(|token| Authorization::Token("Bearer".into(), token)));
 
-        let mut header = endpoint.object("authorization")?;
-        let scheme = header.text("type", "Bearer")?.trim().to_owned();
+        let mut header = endpoint.take_object("authorization")?;
+        let scheme = header.take_text("type", "Bearer")?.trim().to_owned();
         if scheme.eq_ignore_ascii_case("basic") || scheme.len() > 256 {
             return Err(header.invalid("type", "must be a short word other than Basic"));
         }
@@ -51,7 +51,7 @@ impl CredentialSettings {
         methods.extend(token.map(|token| Authorization::Token(scheme, token)));
         header.report_remaining(findings)?;
 
-        let oauth2 = OAuth2::read(endpoint.object("oauth2")?, findings)?;
+        let oauth2 = OAuth2::read(endpoint.take_object("oauth2")?, findings)?;
         methods.extend(oauth2.map(|oauth2| Authorization::OAuth2(oauth2.into())));
         if methods.len() > 1 {
             return Err(MonitorError::field(

@@ -86,7 +86,7 @@ impl Fields {
     }
 
     /// Takes a string, or returns `default` if it is missing or empty.
-    pub fn text(&mut self, name: &str, default: &str) -> Result<String, MonitorError> {
+    pub fn take_text(&mut self, name: &str, default: &str) -> Result<String, MonitorError> {
         let text: String = self.take(name)?;
         Ok(if text.is_empty() {
             default.into()
@@ -96,7 +96,7 @@ impl Fields {
     }
 
     /// Takes a duration or a size. A missing field gives 0.
-    pub fn amount(
+    pub fn take_amount(
         &mut self,
         name: &str,
         parse: fn(&str) -> Option<u64>,
@@ -106,12 +106,12 @@ impl Fields {
     }
 
     /// Takes a nested object.
-    pub fn object(&mut self, name: &str) -> Result<Self, MonitorError> {
+    pub fn take_object(&mut self, name: &str) -> Result<Self, MonitorError> {
         Ok(Self::new(format!("{}.{name}", self.path), self.take(name)?))
     }
 
     /// Takes a list of nested objects.
-    pub fn list(&mut self, name: &str, max_items: usize) -> Result<Vec<Self>, MonitorError> {
+    pub fn take_list(&mut self, name: &str, max_items: usize) -> Result<Vec<Self>, MonitorError> {
         let items: Vec<Map<String, Value>> = self.take(name)?;
         if items.len() > max_items {
             return Err(self.invalid(name, format!("must have at most {max_items} items")));

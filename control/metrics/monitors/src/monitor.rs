@@ -77,7 +77,7 @@ impl Monitor {
         let is_service_monitor = kind == "ServiceMonitor";
         let selector: Option<LabelSelector> = spec.take("selector")?;
         let selector = selector.ok_or_else(|| spec.invalid("selector", "Required value"))?;
-        let mut scope = spec.object("namespaceSelector")?;
+        let mut scope = spec.take_object("namespaceSelector")?;
         let any: bool = scope.take("any")?;
         let mut namespaces: BTreeSet<String> = scope.take("matchNames")?;
         scope.report_remaining(findings)?;
@@ -107,7 +107,7 @@ impl Monitor {
                 labels: spec.take("labelLimit")?,
                 name_length: spec.take("labelNameLengthLimit")?,
                 value_length: spec.take("labelValueLengthLimit")?,
-                body_bytes: spec.amount("bodySizeLimit", units::bytes)?,
+                body_bytes: spec.take_amount("bodySizeLimit", units::bytes)?,
             }),
             ..Monitored::default()
         };
@@ -117,7 +117,7 @@ impl Monitor {
             ("podMetricsEndpoints", "podMonitor")
         };
         for (index, fields) in spec
-            .list(list_field, MAX_ENDPOINTS)?
+            .take_list(list_field, MAX_ENDPOINTS)?
             .into_iter()
             .enumerate()
         {
@@ -141,12 +141,12 @@ impl Endpoint {
         findings: &mut Vec<Finding>,
     ) -> Result<Self, MonitorError> {
         let (port, name) = read_port(&mut fields, is_service_monitor)?;
-        template.https = match fields.text("scheme", "http")?.to_lowercase().as_str() {
+        template.https = match fields.take_text("scheme", "http")?.to_lowercase().as_str() {
             "http" => false,
             "https" => true,
             _ => return Err(fields.invalid("scheme", "must be http or https")),
         };
-        template.path = fields.text("path", "/metrics")?;
+        template.path = fields.take_text("path", "/metrics")?;
         let params: BTreeMap<String, Vec<String>> = fields.take("params")?;
         if template.path.len() + query_length(&params) > MAX_URL_BYTES {
             let why = format!("longer than {MAX_URL_BYTES} bytes, with params");
@@ -154,7 +154,7 @@ impl Endpoint {
         }
         let follows_redirects: Option<bool> = fields.take("followRedirects")?;
         template.refuses_redirects = follows_redirects == Some(false);
-        let timeout = fields.amount("scrapeTimeout", units::milliseconds)?;
+        let timeout = fields.take_amount("scrapeTimeout", units::milliseconds)?;
         if u128::from(timeout) > MAX_TIMEOUT.as_millis() {
             let why = format!("lowered to {MAX_TIMEOUT:?}");
             findings.push(Finding::ignored(fields.invalid("scrapeTimeout", why)));
@@ -168,11 +168,13 @@ impl Endpoint {
         }
         // Metric relabelings are compiled here only to validate them. The nodes get them as
         // written.
-        for rule in fields.list("metricRelabelings", MAX_RELABELINGS)? {
+        for rule in fields.take_list("metricRelabelings", MAX_RELABELINGS)? {
             let compiled = compile_rule(rule, AppliesTo::Metrics, findings)?;
             template.relabelings.push(compiled.written);
         }
-        let rules = fields.list("relabelings", MAX_RELABELINGS)?.into_iter();
+        let rules = fields
+            .take_list("relabelings", MAX_RELABELINGS)?
+            .into_iter();
         let relabelings = rules
             .map(|rule| compile_rule(rule, AppliesTo::Targets, findings))
             .collect::<Result<_, _>>()?;
@@ -245,12 +247,12 @@ fn compile_rule(
     findings: &mut Vec<Finding>,
 ) -> Result<Relabeler, MonitorError> {
     let written = Relabeling {
-        action: fields.text("action", "replace")?,
+        action: fields.take_text("action", "replace")?,
         source_labels: fields.take("sourceLabels")?,
         separator: fields
             .take::<Option<_>>("separator")?
             .unwrap_or_else(|| ";".into()),
-        regex: fields.text("regex", "(.*)")?,
+        regex: fields.take_text("regex", "(.*)")?,
         target_label: fields.take("targetLabel")?,
         replacement: fields
             .take::<Option<_>>("replacement")?

@@ -56,7 +56,7 @@ impl Reference {
         fields: &mut Fields,
         field: &str,
     ) -> Result<Option<Self>, MonitorError> {
-        let mut either = fields.object(field)?;
+        let mut either = fields.take_object(field)?;
         let secret = Self::secret(&mut either, "secret")?;
         let config_map = Self::read(&mut either, "configMap", Source::ConfigMap)?;
         if secret.is_some() && config_map.is_some() {

@@ -58,13 +58,13 @@ struct Compiled {
 #[derive(Default)]
 pub struct Selection {
     /// The scrape targets, by node name.
-    pub pages: HashMap<String, Vec<Monitored>>,
+    pub targets_by_node: HashMap<String, Vec<Monitored>>,
     pub findings: Vec<(ObjectReference, Finding)>,
     /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
     pub has_prometheus: bool,
-    /// The encoded size of `pages` in bytes, by node and by the namespace of the target's pod.
+    /// The encoded size of `targets_by_node` in bytes, by node and by the namespace of the target's pod.
     bytes: HashMap<(String, String), usize>,
-    /// By node, and in the order of `pages`: the namespace of each target's pod, and the index of
+    /// By node, and in the order of `targets_by_node`: the namespace of each target's pod, and the index of
     /// its monitor.
     owners: HashMap<String, Vec<(String, usize)>>,
     /// The bytes that have been relabeled, by the monitors' namespace.
@@ -359,7 +359,7 @@ impl Selection {
         namespace: &str,
         scrape_config: Monitored,
     ) -> Result<(), TargetError> {
-        let targets = self.pages.entry(node.into()).or_default();
+        let targets = self.targets_by_node.entry(node.into()).or_default();
         let pod_targets = || {
             targets
                 .iter()
@@ -398,7 +398,7 @@ impl Selection {
     pub(crate) fn enforce_node_limits(&mut self) -> BTreeSet<usize> {
         let mut losers = BTreeSet::new();
         for (node, owners) in std::mem::take(&mut self.owners) {
-            let targets = self.pages.entry(node).or_default();
+            let targets = self.targets_by_node.entry(node).or_default();
             let mut demands = Demands::new();
             for ((namespace, monitor), scrape_config) in owners.iter().zip(targets.drain(..)) {
                 let size = scrape_config.encoded_len();

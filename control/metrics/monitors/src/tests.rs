@@ -1,5 +1,5 @@
 //! Tests which scrape targets and findings result from ServiceMonitors and PodMonitors. A *finding*
-//! is a warning about a monitor. `Selection::pages` lists the targets by node.
+//! is a warning about a monitor.
 
 use std::net::SocketAddr;
 
@@ -72,13 +72,17 @@ fn outcome_in_selection(
         &pod,
         &mut findings,
     );
-    let targets = selection.pages.values().flatten().map(|scrape_config| {
-        format!(
-            ":{}{} {:?}",
-            scrape_config.port, scrape_config.path, scrape_config.labels
-        )
-        .replace('"', "")
-    });
+    let targets = selection
+        .targets_by_node
+        .values()
+        .flatten()
+        .map(|scrape_config| {
+            format!(
+                ":{}{} {:?}",
+                scrape_config.port, scrape_config.path, scrape_config.labels
+            )
+            .replace('"', "")
+        });
     targets
         .chain(findings.into_iter().map(|finding| finding.message))
         .collect::<Vec<_>>()
@@ -275,7 +279,7 @@ fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
     }
     let monitors_that_lost_targets = selection.enforce_node_limits();
     assert_eq!(Vec::from_iter(monitors_that_lost_targets), [greedy_monitor]);
-    let targets = &selection.pages["n1"];
+    let targets = &selection.targets_by_node["n1"];
     assert_eq!(
         targets
             .iter()
@@ -399,7 +403,7 @@ fn a_mirror_pod_gets_no_credentials() {
     let resolved = ResolvedMonitor::new(&monitor, &Shop, &mut findings);
     selection.add_pod(&resolved, None, &pod, &mut findings);
     let paths = Vec::from_iter(
-        selection.pages["n1"]
+        selection.targets_by_node["n1"]
             .iter()
             .map(|scrape_config| &scrape_config.path),
     );

@@ -20,7 +20,7 @@ impl TlsSettings {
         parent: &mut Fields,
         findings: &mut Vec<Finding>,
     ) -> Result<Option<Self>, MonitorError> {
-        let mut fields = parent.object("tlsConfig")?;
+        let mut fields = parent.take_object("tlsConfig")?;
         if fields.is_empty() {
             return Ok(None);
         }

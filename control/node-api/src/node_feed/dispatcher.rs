@@ -18,7 +18,7 @@ use super::slots::Slots;
 use super::view;
 use caravel_apiserver::extra::Holder;
 use caravel_exporter::prometheus::IntCounterVec;
-use caravel_feed::{Cursor, Delivery, HEARTBEAT, Publisher};
+use caravel_feed::{Cursor, HEARTBEAT, OutgoingBatch, Publisher};
 use caravel_store::Store;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -45,7 +45,7 @@ pub(super) enum Position {
     Cursor(Cursor),
 }
 
-type Request = (Position, oneshot::Sender<Delivery>);
+type Request = (Position, oneshot::Sender<OutgoingBatch>);
 
 #[derive(Default)]
 pub(crate) struct Dispatcher {
@@ -82,7 +82,7 @@ impl Dispatcher {
 
     /// Waits for the batch after `position`. The batch is at least as new as the store was at the
     /// call.
-    pub(super) async fn next(&self, position: Position) -> Option<Delivery> {
+    pub(super) async fn next(&self, position: Position) -> Option<OutgoingBatch> {
         let (sender, delivery) = oneshot::channel();
         {
             let mut requests = self.requests.lock();

@@ -1,7 +1,7 @@
 //! Finds *tolerated* errors in the spec of a pod or template. Kubernetes rejects these errors.
 //! Caravel only warns of them, because an earlier release accepted them. Follows `ValidatePodSpec`.
 
-use caravel_pod::resources::{self, limited, requested};
+use caravel_pod::resources::{self, parse_limits, parse_requests};
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, PodSpec, WindowsSecurityContextOptions};
 
@@ -177,17 +177,17 @@ fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     });
     // An absent pod-level request gets a default that is at most the limit. So start with the
     // limits, and override them with the requests that are set.
-    let mut pod_requests = limited(Some(pod_level));
-    pod_requests.extend(requested(Some(pod_level)));
+    let mut pod_requests = parse_limits(Some(pod_level));
+    pod_requests.extend(parse_requests(Some(pod_level)));
     for (name, amount) in pod_requests {
         if let Some(sum) = sums.get(&name).filter(|sum| **sum > amount) {
             let why = format!("is less than the containers' requests of {sum}");
             errors.invalid(&at.key(&name), amount.to_string(), why);
         }
     }
-    for (name, limit) in limited(Some(pod_level)) {
+    for (name, limit) in parse_limits(Some(pod_level)) {
         let exceeds = |container: &Container| {
-            let limits = limited(container.resources.as_ref());
+            let limits = parse_limits(container.resources.as_ref());
             limits
                 .get(&name)
                 .is_some_and(|container_limit| *container_limit > limit)

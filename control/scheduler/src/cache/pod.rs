@@ -125,7 +125,7 @@ impl PodView {
     }
 
     /// Whether the pod uses this ResourceClaim.
-    pub fn has_claim(&self, claim: &ObjectName) -> bool {
+    pub fn has_resource_claim(&self, claim: &ObjectName) -> bool {
         self.name.namespace == claim.namespace && self.resource_claims.contains(&claim.name)
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
-use caravel_controllers::devices::claims::{FINALIZER, generated};
+use caravel_controllers::devices::claims::{FINALIZER, new_claim_metadata};
 use caravel_pod::spec::is_sidecar;
 use caravel_registry::policy::extended_usage::{ANNOTATION, IMPLICIT};
 use caravel_store::Snapshot;
@@ -68,7 +68,7 @@ pub fn claim(
     }
     requests.sort_by(|a, b| a.name.cmp(&b.name));
     // The pod owns the claim, and the annotation marks it as a claim for extended resources.
-    let mut metadata = generated(pod, "extended-resources");
+    let mut metadata = new_claim_metadata(pod, "extended-resources");
     metadata.annotations = Some([(ANNOTATION.to_owned(), "true".to_owned())].into());
     metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
     let devices = Some(DeviceClaim {

@@ -241,7 +241,7 @@ impl StepExecutor {
                 resource_type: Pod::resource_type().into(),
                 name: name_of(&*victim),
                 how,
-                note: None,
+                events: None,
             };
             match self.write_all(vec![mark_disrupted, delete]).await {
                 Ok(()) => self.emit(reporting::preempted(&victim, pod, node)),

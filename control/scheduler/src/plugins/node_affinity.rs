@@ -9,7 +9,7 @@ use crate::cache::pod::PodView;
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let added = &pod.args.added_affinity;
     // Skip the filter if neither the pod nor its profile (`addedAffinity`) restricts the nodes.
-    let is_unrestricted = pod.node_rules.are_free() && added.are_free();
+    let is_unrestricted = pod.node_rules.allow_any_node() && added.allow_any_node();
     if is_unrestricted {
         return None;
     }

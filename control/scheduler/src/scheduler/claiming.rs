@@ -145,7 +145,7 @@ impl Scheduler {
         // A freed device can help any pod that needs devices. Other changes help only the claim's
         // own pods.
         self.requeue_if(now, |pod| {
-            (freed && pod.may_need_devices()) || pod.has_claim(&name)
+            (freed && pod.may_need_devices()) || pod.has_resource_claim(&name)
         });
         self.claiming.watched = self.claiming.watched.max(entry.revision);
         self.stop_holding_watched(now);
@@ -210,7 +210,7 @@ impl Scheduler {
     fn end_pending(&mut self, grants: &Grants, now: Instant) {
         for claim in new_claims(grants) {
             self.claiming.pending.remove(&claim);
-            self.requeue_if(now, |pod| pod.has_claim(&claim));
+            self.requeue_if(now, |pod| pod.has_resource_claim(&claim));
         }
     }
 

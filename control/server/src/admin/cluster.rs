@@ -121,7 +121,7 @@ impl ClusterService {
                 .collect();
         }
         // This server is a follower, so request the leader's status, if a leader is known.
-        let Some(leader) = self.membership.elsewhere() else {
+        let Some(leader) = self.membership.remote_leader() else {
             return Vec::new();
         };
         match self.membership.transport().observe(&leader).await {
@@ -196,7 +196,7 @@ impl ClusterService {
     }
 }
 
-fn now() -> u64 {
+fn now_seconds() -> u64 {
     caravel_api::time::now().as_second().unsigned_abs()
 }
 
@@ -331,7 +331,7 @@ impl Cluster for ClusterService {
         &self,
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let saved = caravel_host::offload(self.store().backup(now(), None)).await;
+        let saved = caravel_host::offload(self.store().backup(now_seconds(), None)).await;
         let (head, mut pieces) = saved.map_err(|error| match error {
             BackupRefused::NoQuorum(_) => Status::unavailable(error.to_string()),
             BackupRefused::Keys(_) => Status::internal(error.to_string()),

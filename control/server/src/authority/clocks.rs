@@ -3,7 +3,7 @@
 //! example, if the other two servers show 09:00 and this machine shows 17:00, the process uses
 //! 09:00, and shows a warning. The machine's clock is never changed.
 //!
-//! `clock::machine()` is the machine's own clock, and `clock::system()` is the time in use. A clock
+//! `clock::machine()` is the machine's own clock, and `clock::trusted()` is the time in use. A clock
 //! is *not set* if it shows an impossibly early date, as on a machine without a real-time clock.
 //! The servers also exchange their *signing time*: the latest time that a server has seen, with
 //! which it dates the certificates that it signs.
@@ -120,7 +120,7 @@ impl Clocks {
                     if let Some(times) = times {
                         peers.push(Clock {
                             machine: times.machine.now(),
-                            latest: times.signing_time.now(),
+                            signing_time: times.signing_time.now(),
                         });
                     }
                 }
@@ -200,11 +200,11 @@ async fn read(transport: &GrpcTransport, target: Target) -> Result<Option<PeerTi
 fn adopt(peers: &[Clock], servers: usize) {
     let own = Clock {
         machine: clock::machine(),
-        latest: signing_time::now(),
+        signing_time: signing_time::now(),
     };
-    let time = median::time(own, peers, clock::system());
-    // From now on, `clock::system()` follows this time unless the machine's clock agrees.
-    clock::expect(time);
+    let time = median::time(own, peers, clock::trusted());
+    // From now on, `clock::trusted()` follows this time unless the machine's clock agrees.
+    clock::set_expected(time);
     let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
     // If a majority confirms this time, forget any later signing time that a wrong clock caused.
@@ -214,7 +214,7 @@ fn adopt(peers: &[Clock], servers: usize) {
 }
 
 fn is_overruled() -> bool {
-    !clock::agree(clock::machine(), clock::system())
+    !clock::agree(clock::machine(), clock::trusted())
 }
 
 /// The warning's text, if this server's own clock is not set or is overruled.

@@ -1,10 +1,10 @@
 //! Certificates and trust roots that update themselves inside a rustls configuration, on renewal and on CA rotation.
 //! The code that uses the configuration never has to replace it.
 //!
-//! The `Authority` holds the cluster's current CAs (`Cas`), and issues certificates.
+//! The `Authority` holds the cluster's current CAs (`SigningKeys`), and issues certificates.
 
 use anyhow::Result;
-use caravel_auth::authority::Cas;
+use caravel_auth::authority::SigningKeys;
 use caravel_auth::certificate::{Issued, parse_pem};
 use caravel_auth::{Authority, CertificateError, signing_time, tls};
 use caravel_client::describe;
@@ -31,7 +31,7 @@ pub(super) struct Live<T> {
 
 struct Derived<T> {
     /// The CAs that the value was derived from.
-    cas: Arc<Cas>,
+    cas: Arc<SigningKeys>,
     /// When the value was derived.
     at: SystemTime,
     value: Arc<T>,

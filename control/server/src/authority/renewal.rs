@@ -34,7 +34,7 @@ pub(crate) fn restore_signing_time(etc: &Path) {
     }
     // If the machine's clock is obviously not set, make the process use the signing time instead.
     if signing_time::is_impossible(clock::machine()) {
-        clock::expect(signing_time::now());
+        clock::set_expected(signing_time::now());
     }
 }
 

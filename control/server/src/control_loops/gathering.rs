@@ -15,7 +15,7 @@ use caravel_apiserver::{ComputedApi, target};
 use caravel_controllers::autoscaling::{Signals, Timelines};
 use caravel_controllers::{Executor, engine::recorder};
 use caravel_exporter::warnings::Warning;
-use caravel_gather::{Dialer, Gatherer, Node, Progress, Reading};
+use caravel_gather::{Dialer, EndpointHandler, Gatherer, Node, Progress};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
 use caravel_store::{Entry, Epoch, Store};
 use caravel_supervisor::{TaskEnded, Tasks};
@@ -103,16 +103,16 @@ impl Gathering {
     }
 
     /// The metrics endpoints that every round scrapes on each node.
-    fn readings(&self) -> Vec<Arc<dyn Reading>> {
-        let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
+    fn handlers(&self) -> Vec<Arc<dyn EndpointHandler>> {
+        let mut handlers: Vec<Arc<dyn EndpointHandler>> = vec![self.usages.clone()];
         let store_inventory = Arc::new(inventory::StoreInventory {
             store: self.store.clone(),
             cache: Default::default(),
         });
         if let Some(series) = PodSeries::of(&self.adapter, store_inventory) {
-            readings.push(Arc::new(series));
+            handlers.push(Arc::new(series));
         }
-        readings
+        handlers
     }
 
     /// Scrapes the nodes during `epoch`, one term of this server as the leader. Dropping the future
@@ -124,7 +124,7 @@ impl Gathering {
         epoch: Epoch,
     ) -> TaskEnded {
         let gatherer = Gatherer {
-            readings: self.readings(),
+            handlers: self.handlers(),
             dialer,
             progress: self.progress,
             extra_round: self.extra_round,

@@ -53,7 +53,7 @@ pub fn run(
     mut records: Vec<(Key, Encoded)>,
     revision: u64,
 ) -> Result<()> {
-    crate::start::directories(config)?;
+    crate::start::create_directories(config)?;
     records.push(crate::authority::record(authority)?);
     let backup = Backup::of_objects(records, revision);
     let new_keys_dir = None;

@@ -168,7 +168,7 @@ async fn a_failure_at_any_step_changes_nothing() {
     let mut ring = KeyRing::open(&keys, true).unwrap();
     // Add a second encryption key, and make it current, so that the restore also has to change the
     // machine's keys.
-    ring.hold(2, [2; 32]).unwrap();
+    ring.add(2, [2; 32]).unwrap();
     ring.choose(2).unwrap();
     let snapshot =
         snapshot_of_new_store(StoreConfig::single(source.path().join("db"), &keys)).await;

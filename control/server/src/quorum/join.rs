@@ -209,7 +209,7 @@ impl JoinService {
         }
         let networks = [&self.cluster.cluster_cidr, &self.cluster.service_cidr];
         let mut others = InUse {
-            names: server_names,
+            server_names,
             servers,
             aliases,
             networks: networks

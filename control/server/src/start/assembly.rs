@@ -113,7 +113,7 @@ impl Assembly {
         // Tell the controllers which API groups this server computes on request.
         for computed in gathering.apis(&config.cluster) {
             for version in computed.versions() {
-                settings.answered.push((computed.group(), *version));
+                settings.metrics_apis.push((computed.group(), *version));
             }
         }
         let assembly = Self {

@@ -148,7 +148,7 @@ impl Tokens {
             Some(_) => self.revoke(token).await?,
             None => {}
         }
-        let stored = join::store(token, Scope::Any, None, "the administrator's token");
+        let stored = join::to_stored(token, Scope::Any, None, "the administrator's token");
         self.add(&stored).await
     }
 

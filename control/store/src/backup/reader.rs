@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use super::{BackupError, BackupHead, MAGIC, MAX_CHUNK, TREE};
+use super::{ASSOCIATED_DATA, BackupError, BackupHead, MAGIC, MAX_CHUNK};
 use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
 use crate::disk::keys::{KeyError, KeyRing, retired};
 use crate::objects::entry::Entry;
@@ -69,12 +69,12 @@ impl<'a> Reader<'a> {
         Ok(Some(objects))
     }
 
-    /// Decrypts a chunk and passes it to `assembly`. The label `TREE` and the chunk's number are
+    /// Decrypts a chunk and passes it to `assembly`. `ASSOCIATED_DATA` and the chunk's number are
     /// authenticated with the chunk. `Foreign` means that the file is not in a known backup format.
     fn push(&mut self, encrypted: Vec<u8>) -> Result<(), BackupError> {
         let frame = self
             .encryptor
-            .decrypt(TREE, &self.chunks.to_be_bytes(), encrypted)
+            .decrypt(ASSOCIATED_DATA, &self.chunks.to_be_bytes(), encrypted)
             .map_err(|error| match error {
                 EncryptionError::NoKey(id) => BackupError::Key(id),
                 EncryptionError::Version(_) => BackupError::Foreign,
@@ -151,7 +151,7 @@ fn read_and_hash(
 fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
     let decrypts = |encryptor: &Encryptor| {
         encryptor
-            .decrypt(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
+            .decrypt(ASSOCIATED_DATA, &0_u64.to_be_bytes(), chunk.to_vec())
             .is_ok()
     };
     Ok(retired::all(keys)?

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::{Backup, BackupError, REVISIONS_APART};
 use crate::disk::io::{Job, Writer};
-use crate::disk::keys::{self, KEY};
+use crate::disk::keys::{self, KEY_BYTES};
 use crate::disk::open::{
     DATABASE, GUARD, OpenError, Recovered, contains_datastore, open_directory,
 };
@@ -91,14 +91,14 @@ pub fn open_restored(config: &StoreConfig) -> Result<String, BackupError> {
 /// open it. `key` is a rehearsal's encryption key. Without one, the key ring of `config` is used.
 fn write_and_open(
     config: &StoreConfig,
-    key: Option<[u8; KEY]>,
+    key: Option<[u8; KEY_BYTES]>,
     backup: &mut Backup<'_>,
     leave_out: &[KeyRange],
     progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Restored, BackupError> {
     // Refuse a directory that holds a datastore, or a part of one.
     if contains_datastore(&config.dir) {
-        return Err(BackupError::Begun(config.dir.clone()));
+        return Err(BackupError::DatastoreExists(config.dir.clone()));
     }
     // Refuse a backup whose feature level this release does not support.
     level::check_supported(backup.level, config.supports)?;
@@ -123,7 +123,7 @@ fn write_and_open(
 }
 
 /// Opens the restored datastore without loading its objects, and returns its cluster's ID.
-fn open_result(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<String, BackupError> {
+fn open_result(config: &StoreConfig, key: Option<[u8; KEY_BYTES]>) -> Result<String, BackupError> {
     // Check for a datastore first, because opening the directory would create an empty one.
     if !config.dir.join(GUARD).exists() {
         return Err(BackupError::Empty(config.dir.clone()));

@@ -134,7 +134,7 @@ impl DiskFullAlarm {
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
     ) -> Option<String> {
         self.message().or_else(|| {
-            let full = self.0.transport.get()?.full();
+            let full = self.0.transport.get()?.replicas_with_full_disk();
             if full.is_empty() {
                 return None;
             }

@@ -14,7 +14,7 @@ use parking_lot::RwLock;
 use rand::Rng;
 
 pub(crate) use crate::disk::keys::KeyRing;
-use crate::disk::keys::{KEY, KeyError};
+use crate::disk::keys::{KEY_BYTES, KeyError};
 
 /// The version of the envelope, whose layout is: version, key ID, nonce, ciphertext, tag.
 const VERSION: u8 = 1;
@@ -88,14 +88,14 @@ impl Encryptor {
     }
 
     /// Returns all keys, and the ID of the current one.
-    pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
+    pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY_BYTES]>, u32) {
         let ring = self.ring.read();
         (ring.bytes(), ring.current())
     }
 
     /// Adds a key to the ring without making it the current one.
-    pub fn hold(&self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
-        self.ring.write().hold(id, key)
+    pub fn hold(&self, id: u32, key: [u8; KEY_BYTES]) -> Result<(), KeyError> {
+        self.ring.write().add(id, key)
     }
 
     /// Encrypts new records with key `id`. Only the disk thread calls this.
@@ -223,7 +223,7 @@ mod tests {
     fn an_old_key_decrypts_until_it_is_retired() {
         let encryptor = Encryptor::new(KeyRing::ephemeral());
         let old = encryptor.encrypt("t", b"k", b"x");
-        encryptor.hold(2, [7; KEY]).unwrap();
+        encryptor.hold(2, [7; KEY_BYTES]).unwrap();
         assert!(!encryptor.is_old(&old));
         encryptor.choose(2).unwrap();
         assert!(encryptor.is_old(&old));

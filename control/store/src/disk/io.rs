@@ -84,20 +84,20 @@ pub(crate) enum Wait {
 }
 
 /// A job's acknowledgement, which is sent once the turn is flushed.
-enum Done {
+enum Ack {
     Append(IOFlushed<TypeConfig>),
     Reply(Reply<()>),
     /// The result of switching to another encryption key.
-    Chosen(Result<(), KeyError>, Reply<Result<(), KeyError>>),
+    KeySwitch(Result<(), KeyError>, Reply<Result<(), KeyError>>),
 }
 
-impl Done {
+impl Ack {
     fn send(self, result: io::Result<()>) {
         match self {
-            Done::Append(callback) => callback.io_completed(result),
+            Self::Append(callback) => callback.io_completed(result),
             // The caller may have stopped waiting.
-            Done::Reply(reply) => drop(reply.send(result)),
-            Done::Chosen(chosen, reply) => drop(reply.send(result.map(|()| chosen))),
+            Self::Reply(reply) => drop(reply.send(result)),
+            Self::KeySwitch(chosen, reply) => drop(reply.send(result.map(|()| chosen))),
         }
     }
 }
@@ -112,9 +112,9 @@ pub(crate) struct Resume {
     pub purged_below: u64,
     pub vote: Option<Vote>,
     /// Generations left by an interrupted installation.
-    pub stale: Vec<u64>,
+    pub obsolete_generations: Vec<u64>,
     /// The records that are still encrypted with an older key.
-    pub old: OldRecords,
+    pub old_key_records: OldRecords,
     pub behind: Behind,
 }
 
@@ -140,11 +140,11 @@ pub(crate) struct Writer {
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
     /// The records that are still encrypted with an older key.
-    old: OldRecords,
+    old_key_records: OldRecords,
     /// The snapshot that steps are writing to a new generation.
     install: Option<Install>,
     /// The obsolete generations, which steps delete.
-    stale: Vec<u64>,
+    obsolete_generations: Vec<u64>,
     /// The error of the first failed write. Every later job is refused with it.
     failure: Option<String>,
     stopping: bool,
@@ -177,9 +177,9 @@ impl Writer {
             removing_below: (resume.purged_below > 0).then_some(resume.purged_below),
             purge_unflushed: false,
             purged_below: resume.purged_below,
-            old: resume.old,
+            old_key_records: resume.old_key_records,
             install: None,
-            stale: resume.stale,
+            obsolete_generations: resume.obsolete_generations,
             failure: None,
             stopping: false,
             flush_durations: Arc::default(),
@@ -214,7 +214,7 @@ impl Writer {
     /// Whether write-behind has pending work, as after a crash while objects were being written.
     #[cfg(test)]
     pub fn has_pending_writes(&self) -> bool {
-        self.behind.wait().is_some()
+        self.behind.due_in().is_some()
     }
 
     #[cfg(any(test, feature = "test-hooks"))]
@@ -253,7 +253,7 @@ impl Writer {
             return Wait::AtMost(Duration::ZERO);
         }
         let guard_sync_in = self.guard.as_ref().and_then(Guard::due_in);
-        let due = [self.behind.wait(), guard_sync_in, self.reclaim_in()];
+        let due = [self.behind.due_in(), guard_sync_in, self.reclaim_in()];
         match due.into_iter().flatten().min() {
             // `Job::Committed` does not wake this thread, yet its commit index must be written
             // within `COMMIT_INDEX_DELAY`. So sleep no longer than that.
@@ -278,7 +278,7 @@ impl Writer {
         {
             self.fail(error);
         }
-        if result.is_ok() && acks.iter().any(|ack| matches!(ack, Done::Append(_))) {
+        if result.is_ok() && acks.iter().any(|ack| matches!(ack, Ack::Append(_))) {
             self.append_durations.add(begun.elapsed());
         }
         for ack in acks {
@@ -300,7 +300,7 @@ impl Writer {
     }
 
     /// Jobs after a failure are added to `acks` too, or their callbacks would never be called.
-    fn write_and_flush(&mut self, jobs: Vec<Job>, acks: &mut Vec<Done>) -> io::Result<()> {
+    fn write_and_flush(&mut self, jobs: Vec<Job>, acks: &mut Vec<Ack>) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut scope = FlushScope::Nothing;
         for job in jobs {
@@ -321,10 +321,10 @@ impl Writer {
     }
 
     /// Runs one job, and adds its acknowledgement to `acks`.
-    fn run_job(&mut self, job: Job, acks: &mut Vec<Done>) -> io::Result<()> {
+    fn run_job(&mut self, job: Job, acks: &mut Vec<Ack>) -> io::Result<()> {
         match job {
             Job::Append(entries, callback) => {
-                acks.push(Done::Append(callback));
+                acks.push(Ack::Append(callback));
                 for entry in entries {
                     let index = entry.log_id.index;
                     let plain = record::log_entry(&entry);
@@ -334,7 +334,7 @@ impl Writer {
                 }
             }
             Job::Vote(vote, reply) => {
-                acks.push(Done::Reply(reply));
+                acks.push(Ack::Reply(reply));
                 self.write_log()?;
                 // A flush syncs the vote before the log. A crash in between could leave a new
                 // cluster's first server with a vote but no entry, and that server could never
@@ -345,9 +345,9 @@ impl Writer {
                 self.put_meta(names::VOTE, &record::vote(&vote))?;
                 self.vote = Some(vote);
             }
-            Job::Committed(id) => self.behind.commit(id),
+            Job::Committed(id) => self.behind.note_commit_index(id),
             Job::Truncate { from, reply } => {
-                acks.push(Done::Reply(reply));
+                acks.push(Ack::Reply(reply));
                 self.write_log()?;
                 // Lower the guard first, or a crash could make the shorter log look like data loss.
                 if let Some(guard) = &mut self.guard {
@@ -356,11 +356,11 @@ impl Writer {
                 self.backend.truncate(from)?;
                 self.log_end = self.log_end.min(from);
                 self.flushed_log_end = self.flushed_log_end.min(from);
-                self.old.log_below = self.old.log_below.min(from);
+                self.old_key_records.log_below = self.old_key_records.log_below.min(from);
                 self.publish_old_records();
             }
             Job::Purge { up_to, reply } => {
-                acks.push(Done::Reply(reply));
+                acks.push(Ack::Reply(reply));
                 self.write_log()?;
                 // An entry may be removed only once its changes are in the objects on disk.
                 if self.may_purge(up_to) {
@@ -378,9 +378,9 @@ impl Writer {
                 reply,
             } => {
                 if let Some(replaced) = self.install.take() {
-                    self.stale.push(replaced.generation);
+                    self.obsolete_generations.push(replaced.generation);
                     let error = io::Error::other("another snapshot was installed instead");
-                    Done::Reply(replaced.reply).send(Err(error));
+                    Ack::Reply(replaced.reply).send(Err(error));
                 }
                 // Steps write the snapshot to an unused generation, and the last one sends `reply`.
                 let highest_on_disk = self.backend.generations()?.into_iter().max();
@@ -401,7 +401,7 @@ impl Writer {
             Job::ChooseKey { id, reply } => self.choose_key(id, reply, acks)?,
             Job::Reclaim { in_use, min_waste } => self.check_waste(in_use, min_waste),
             Job::Shutdown { reply } => {
-                acks.push(Done::Reply(reply));
+                acks.push(Ack::Reply(reply));
                 self.stopping = true;
                 self.write_log()?;
                 // Flush the log first, because recovery needs it to complete half-written objects.
@@ -451,10 +451,10 @@ impl Writer {
             self.step_install()?;
         }
         self.step_reencrypt()?;
-        if let Some(generation) = self.stale.last().copied() {
+        if let Some(generation) = self.obsolete_generations.last().copied() {
             let is_finished = self.backend.drop_generation(generation, STEP_RECORDS)?;
             if is_finished {
-                self.stale.pop();
+                self.obsolete_generations.pop();
             }
         }
         self.step_reclaim()?;
@@ -466,12 +466,12 @@ impl Writer {
     }
 
     fn is_step_due(&self) -> bool {
-        self.behind.wait() == Some(Duration::ZERO)
+        self.behind.due_in() == Some(Duration::ZERO)
             || self.backend.has_deferred()
             || self.removing_below.is_some()
             || self.install.is_some()
-            || self.old.state.is_some()
-            || !self.stale.is_empty()
+            || self.old_key_records.scan.is_some()
+            || !self.obsolete_generations.is_empty()
     }
 
     /// Passes the buffered log records to the backend, without flushing them.
@@ -576,14 +576,14 @@ pub(crate) fn decrypt_log_entry(
 }
 
 /// Adds a job's acknowledgement to `acks` without running the job. It gets the turn's error.
-fn refuse(job: Job, acks: &mut Vec<Done>) {
+fn refuse(job: Job, acks: &mut Vec<Ack>) {
     match job {
-        Job::Append(_, callback) => acks.push(Done::Append(callback)),
+        Job::Append(_, callback) => acks.push(Ack::Append(callback)),
         Job::Vote(_, reply)
         | Job::Truncate { reply, .. }
         | Job::Purge { reply, .. }
         | Job::Install { reply, .. }
-        | Job::Shutdown { reply } => acks.push(Done::Reply(reply)),
+        | Job::Shutdown { reply } => acks.push(Ack::Reply(reply)),
         // These jobs have no reply, or their caller notices that the reply channel was dropped.
         Job::ReadLog { .. }
         | Job::ChooseKey { .. }

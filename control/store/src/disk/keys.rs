@@ -25,7 +25,7 @@ use crate::disk::durable;
 pub mod retired;
 
 /// The length of a key in bytes.
-pub const KEY: usize = 32;
+pub const KEY_BYTES: usize = 32;
 /// The file that names the key for new records. If it is missing, the highest ID is current.
 const CURRENT: &str = "current";
 /// The subdirectory of the keys that only backups may need.
@@ -49,12 +49,12 @@ pub enum KeyError {
 }
 
 struct LoadedKey {
-    bytes: [u8; KEY],
+    bytes: [u8; KEY_BYTES],
     cipher: Cipher,
 }
 
 impl LoadedKey {
-    fn new(bytes: [u8; KEY]) -> Self {
+    fn new(bytes: [u8; KEY_BYTES]) -> Self {
         LoadedKey {
             bytes,
             cipher: Cipher::new(bytes),
@@ -79,10 +79,10 @@ impl KeyRing {
 
     /// A ring of one known key, for tests and simulations.
     pub fn fixed() -> Self {
-        Self::of(1, [9; KEY])
+        Self::of(1, [9; KEY_BYTES])
     }
 
-    pub(crate) fn of(id: u32, key: [u8; KEY]) -> Self {
+    pub(crate) fn of(id: u32, key: [u8; KEY_BYTES]) -> Self {
         KeyRing {
             keys: BTreeMap::from([(id, LoadedKey::new(key))]),
             current: id,
@@ -122,13 +122,13 @@ impl KeyRing {
     }
 
     /// Returns the raw keys, to be sent to another server.
-    pub fn bytes(&self) -> BTreeMap<u32, [u8; KEY]> {
+    pub fn bytes(&self) -> BTreeMap<u32, [u8; KEY_BYTES]> {
         let keys = self.keys.iter();
         keys.map(|(id, loaded)| (*id, loaded.bytes)).collect()
     }
 
     /// Adds a key and stores it durably. The current key does not change.
-    pub fn hold(&mut self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
+    pub fn add(&mut self, id: u32, key: [u8; KEY_BYTES]) -> Result<(), KeyError> {
         if let Some(loaded) = self.keys.get(&id) {
             return match loaded.bytes == key {
                 true => Ok(()),
@@ -190,15 +190,15 @@ impl KeyRing {
 
 /// Generates a key.
 #[must_use]
-pub fn random() -> [u8; KEY] {
-    let mut key = [0; KEY];
+pub fn random() -> [u8; KEY_BYTES] {
+    let mut key = [0; KEY_BYTES];
     caravel_host::random::rng().fill_bytes(&mut key);
     key
 }
 
 /// Returns a hash that distinguishes keys with the same ID without revealing them.
 #[must_use]
-pub fn fingerprint(key: &[u8; KEY]) -> String {
+pub fn fingerprint(key: &[u8; KEY_BYTES]) -> String {
     let mut sum = Sha256::new();
     sum.update(b"caravel key fingerprint\0");
     sum.update(key);
@@ -213,7 +213,7 @@ pub fn fingerprint(key: &[u8; KEY]) -> String {
 /// The directory cannot be written, or it has a different key with the same ID.
 pub fn take_over(
     dir: &Path,
-    keys: &BTreeMap<u32, [u8; KEY]>,
+    keys: &BTreeMap<u32, [u8; KEY_BYTES]>,
     current: u32,
 ) -> Result<(), KeyError> {
     for (id, key) in keys {
@@ -233,7 +233,7 @@ pub fn take_over(
     Ok(())
 }
 
-fn read_all(dir: &Path) -> Result<BTreeMap<u32, [u8; KEY]>, KeyError> {
+fn read_all(dir: &Path) -> Result<BTreeMap<u32, [u8; KEY_BYTES]>, KeyError> {
     let fail = |cause| KeyError::Io(dir.to_owned(), cause);
     let mut keys = BTreeMap::new();
     match fs::read_dir(dir) {
@@ -251,7 +251,7 @@ fn read_all(dir: &Path) -> Result<BTreeMap<u32, [u8; KEY]>, KeyError> {
     }
 }
 
-fn read_current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY]>) -> Result<u32, KeyError> {
+fn read_current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY_BYTES]>) -> Result<u32, KeyError> {
     let path = dir.join(CURRENT);
     match fs::read_to_string(&path) {
         Ok(text) => {
@@ -274,7 +274,7 @@ fn key_path(dir: &Path, id: u32) -> PathBuf {
 
 /// Returns the path in `retired/` for a key. If a different key has the same ID, the name includes
 /// the fingerprint, so that no key is ever overwritten.
-fn retired_path(dir: &Path, id: u32, key: &[u8; KEY]) -> PathBuf {
+fn retired_path(dir: &Path, id: u32, key: &[u8; KEY_BYTES]) -> PathBuf {
     let plain = key_path(&dir.join(RETIRED), id);
     let is_other = |path: &Path| path.exists() && key_bytes(path).ok().as_ref() != Some(key);
     if is_other(&key_path(dir, id)) || is_other(&plain) {
@@ -292,7 +292,7 @@ fn key_id(path: &Path) -> Option<u32> {
         .ok()
 }
 
-fn key_bytes(path: &Path) -> Result<[u8; KEY], KeyError> {
+fn key_bytes(path: &Path) -> Result<[u8; KEY_BYTES], KeyError> {
     let fail = |cause| KeyError::Io(path.to_owned(), cause);
     if fs::metadata(path).map_err(fail)?.permissions().mode() & 0o077 != 0 {
         return Err(KeyError::Bad(
@@ -308,7 +308,7 @@ fn key_bytes(path: &Path) -> Result<[u8; KEY], KeyError> {
     })
 }
 
-fn write_key(dir: &Path, id: u32, key: &[u8; KEY]) -> Result<(), KeyError> {
+fn write_key(dir: &Path, id: u32, key: &[u8; KEY_BYTES]) -> Result<(), KeyError> {
     make_dir(dir)?;
     write(&key_path(dir, id), key)
 }
@@ -365,9 +365,9 @@ mod tests {
         let old = ring.bytes()[&1];
         let id = ring.unused().unwrap();
         let key = random();
-        ring.hold(id, key).unwrap();
-        ring.hold(id, key).unwrap();
-        assert!(matches!(ring.hold(id, random()), Err(KeyError::Other(2))));
+        ring.add(id, key).unwrap();
+        ring.add(id, key).unwrap();
+        assert!(matches!(ring.add(id, random()), Err(KeyError::Other(2))));
         assert_eq!((reopen().current(), reopen().bytes().len()), (1, 2));
         assert!(ring.choose(3).is_err());
         ring.choose(id).unwrap();
@@ -383,11 +383,11 @@ mod tests {
     #[test]
     fn a_joining_server_adopts_the_keys_of_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let received = BTreeMap::from([(1, [1; KEY]), (2, [2; KEY])]);
+        let received = BTreeMap::from([(1, [1; KEY_BYTES]), (2, [2; KEY_BYTES])]);
         take_over(dir.path(), &received, 1).unwrap();
         assert_eq!(KeyRing::open(dir.path(), false).unwrap().current(), 1);
         take_over(dir.path(), &received, 1).unwrap();
-        let other = BTreeMap::from([(2, [3; KEY])]);
+        let other = BTreeMap::from([(2, [3; KEY_BYTES])]);
         assert!(take_over(dir.path(), &other, 2).is_err());
         // A release without key rotation sends 0 as the current key, and the highest ID is then
         // used.
@@ -405,8 +405,8 @@ mod tests {
 
     #[test]
     fn a_fingerprint_tells_keys_apart() {
-        assert_eq!(fingerprint(&[1; KEY]), fingerprint(&[1; KEY]));
-        assert_ne!(fingerprint(&[1; KEY]), fingerprint(&[2; KEY]));
-        assert_eq!(fingerprint(&[1; KEY]).len(), 32);
+        assert_eq!(fingerprint(&[1; KEY_BYTES]), fingerprint(&[1; KEY_BYTES]));
+        assert_ne!(fingerprint(&[1; KEY_BYTES]), fingerprint(&[2; KEY_BYTES]));
+        assert_eq!(fingerprint(&[1; KEY_BYTES]).len(), 32);
     }
 }

@@ -27,7 +27,7 @@ use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Behind, Redone, Resume, Writer, decrypt_log_entry};
-use crate::disk::keys::{KEY, KeyRing};
+use crate::disk::keys::{KEY_BYTES, KeyRing};
 use crate::disk::record::{self, Identity, names};
 use crate::disk::repair::{self, Lost, Received};
 use crate::objects::state::State;
@@ -169,7 +169,7 @@ pub fn is_open(dir: &Path) -> bool {
 /// That is for a store that only this process may ever read.
 pub(crate) fn open_directory(
     config: &StoreConfig,
-    key: Option<[u8; KEY]>,
+    key: Option<[u8; KEY_BYTES]>,
 ) -> Result<Recovered, OpenError> {
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_unrepaired(config, key)?;
@@ -204,7 +204,10 @@ enum GuardFile {
 /// The first start creates the keys, then the database with its identity, then the guard file. If
 /// the first start is interrupted, no write has been acknowledged yet, so the next start can repeat
 /// it. Once the database is in use, the guard file must exist and agree with it.
-fn open_unrepaired(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
+fn open_unrepaired(
+    config: &StoreConfig,
+    key: Option<[u8; KEY_BYTES]>,
+) -> Result<Recovered, OpenError> {
     let (database, guard_file) = (config.dir.join(DATABASE), config.dir.join(GUARD));
     let io_error = |file: &Path, cause| OpenError::Io {
         file: file.to_owned(),
@@ -320,7 +323,7 @@ fn open_backend(
     )?;
     // Objects are stored in numbered sets, the generations. The writer deletes all but the current
     // one. The others are left over from the installation of a snapshot.
-    let stale = backend
+    let obsolete_generations = backend
         .generations()
         .map_err(|cause| from_disk(&file, cause))?
         .into_iter()
@@ -331,8 +334,8 @@ fn open_backend(
         log_end,
         purged_below: meta.purged.map_or(0, |purged| purged.index + 1),
         vote: meta.vote,
-        stale,
-        old: old_records,
+        obsolete_generations,
+        old_key_records: old_records,
         // Objects are written later than the log. `Behind` queues the changes that are not written.
         behind: Behind::new(config.limits.behind, objects.written, objects.redone),
     };

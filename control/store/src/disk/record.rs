@@ -384,8 +384,8 @@ mod tests {
             key: Key::from("k"),
             at: Revision(7),
             splice: Splice {
-                head: 258,
-                tail: 3,
+                prefix_len: 258,
+                suffix_len: 3,
                 middle: "mid".into(),
             },
         });

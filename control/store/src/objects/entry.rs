@@ -38,7 +38,7 @@ pub(crate) struct Held {
 
 impl Held {
     /// Returns the same bytes, which now count towards `HELD`.
-    pub fn bytes(bytes: Bytes) -> Bytes {
+    pub fn track(bytes: Bytes) -> Bytes {
         HELD.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Bytes::from_owner(Held {
             bytes,
@@ -148,7 +148,7 @@ impl Entry {
             key,
             revision,
             meta: object.meta,
-            json: Held::bytes(object.json),
+            json: Held::track(object.json),
             slot,
             fields: Default::default(),
             summary: Default::default(),

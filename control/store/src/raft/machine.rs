@@ -90,9 +90,9 @@ fn epoch(id: &LogId) -> Epoch {
     }
 }
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     shared: Arc<SharedState>,
     applied: Option<LogId>,
     membership: Membership,
@@ -104,7 +104,7 @@ pub(crate) struct Machine {
     digests: Option<Digests>,
 }
 
-impl Machine {
+impl StateMachine {
     pub fn new(
         shared: Arc<SharedState>,
         applied: Option<LogId>,
@@ -112,7 +112,7 @@ impl Machine {
         io: IoHandle,
         config: &StoreConfig,
     ) -> Self {
-        Machine {
+        StateMachine {
             shared,
             applied,
             membership,
@@ -360,7 +360,7 @@ fn event(changed: Changed, seen: Instant) -> Arc<Event> {
     Arc::new(Event::new(kind, changed.entry, changed.previous, seen))
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Image;
     type SnapshotBuilder = Builder;
 

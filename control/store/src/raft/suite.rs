@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::TypeConfig;
 use super::log::LogStore;
-use super::machine::{Machine, SharedState};
+use super::machine::{SharedState, StateMachine};
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::encryption::KeyRing;
 use crate::disk::io::IoHandle;
@@ -22,7 +22,7 @@ use crate::watch::WatchCache;
 fn parts(
     recovered: Recovered,
     start_io: impl FnOnce(crate::disk::io::Writer) -> IoHandle,
-) -> (LogStore, Machine) {
+) -> (LogStore, StateMachine) {
     let Recovered {
         writer,
         tail,
@@ -37,7 +37,7 @@ fn parts(
     let shared_state = Arc::new(SharedState::new(state, watch_cache, applied));
     (
         LogStore::new(tail, io.clone(), config.supports),
-        Machine::new(shared_state, applied, membership, io, &config),
+        StateMachine::new(shared_state, applied, membership, io, &config),
     )
 }
 
@@ -49,8 +49,8 @@ struct DiskGuard {
     _disk_thread_exit: oneshot::Receiver<()>,
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, DiskGuard> for OnSled {
-    async fn build(&self) -> Result<(DiskGuard, LogStore, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, DiskGuard> for OnSled {
+    async fn build(&self) -> Result<(DiskGuard, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
         let mut disk_thread_exit = None;
@@ -69,8 +69,8 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, DiskGuard> for OnSled {
 
 struct InMemory;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InMemory {
-    async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
         let recovered = open_memory(
             &StoreConfig::memory(),
             MemoryDisk::default(),

@@ -26,7 +26,7 @@ use crate::objects::state::Image;
 pub enum ForwardError {
     /// The target was not reached, or is not the leader. The request had no effect.
     #[error("the leader was not reached")]
-    Nothing,
+    NotDelivered,
     /// The request may have taken effect.
     #[error("the outcome is unknown")]
     Unknown,
@@ -99,7 +99,7 @@ pub trait Transport: Send + Sync + 'static {
         false
     }
     /// The IDs of the replicas whose latest response reported a full disk.
-    fn full(&self) -> BTreeSet<u64> {
+    fn replicas_with_full_disk(&self) -> BTreeSet<u64> {
         BTreeSet::new()
     }
     /// Sends a pipelined stream of appends. It is called only if `streams` returns true.
@@ -198,9 +198,9 @@ impl Transport for NoPeers {
         Err(no_connection(to))
     }
     async fn propose(&self, _: &Target, _: Batch) -> Result<Outcomes, ForwardError> {
-        Err(ForwardError::Nothing)
+        Err(ForwardError::NotDelivered)
     }
     async fn read_index(&self, _: &Target) -> Result<Option<LogId>, ForwardError> {
-        Err(ForwardError::Nothing)
+        Err(ForwardError::NotDelivered)
     }
 }

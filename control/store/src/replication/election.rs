@@ -10,10 +10,10 @@ use tokio::time::sleep;
 
 use crate::raft::detector::Detector;
 use crate::raft::machine::Raft;
-use crate::raft::{NOBODY, Roles, TypeConfig, Vote};
+use crate::raft::{NOBODY, ServerMetricsReceiver, TypeConfig, Vote};
 
 /// Campaigns whenever this replica has been without a leader for an election timeout. Returns when Raft stops.
-pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>) {
+pub(crate) async fn run(raft: Raft, mut metrics: ServerMetricsReceiver, detector: Arc<Detector>) {
     loop {
         // A change of this replica's vote, role or membership restarts the timer.
         let server = metrics.borrow_and_update().clone();

@@ -123,7 +123,7 @@ pub(crate) fn check_supported(level: Level, supports: Level) -> Result<(), Level
 ///
 /// # Errors
 /// A member has not reported its level, or it supports less than others and so prevents a raise.
-pub(crate) fn higher(
+pub(crate) fn level_to_raise_to(
     level: Level,
     members: impl Iterator<Item = u64>,
     reports: &BTreeMap<u64, Level>,
@@ -257,7 +257,7 @@ mod tests {
         ];
         for case in cases {
             let reports = BTreeMap::from_iter(case.reports.iter().copied());
-            let found = higher(case.level, case.members.iter().copied(), &reports);
+            let found = level_to_raise_to(case.level, case.members.iter().copied(), &reports);
             assert_eq!(found, case.expected, "{}", case.name);
         }
     }

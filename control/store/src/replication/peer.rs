@@ -87,7 +87,7 @@ impl Peer {
 
     /// Stops this replica because its leader sent a message that this release cannot decode. The
     /// replica must not continue without that message.
-    pub fn halt(&self, why: &dyn std::fmt::Display) {
+    pub fn stop_for_undecodable_message(&self, why: &dyn std::fmt::Display) {
         self.halt.now(format!(
             "another server sent a message that this release cannot decode: {why}"
         ));
@@ -323,7 +323,7 @@ impl Peer {
         }
     }
 
-    /// Commits client writes that a follower has forwarded. `ForwardError::Nothing` means that the
+    /// Commits client writes that a follower has forwarded. `ForwardError::NotDelivered` means that the
     /// writes had no effect, and `ForwardError::Unknown` means that they may have been committed.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
         if let Some(alarm) = &self.alarm
@@ -332,12 +332,12 @@ impl Peer {
             return Err(ForwardError::Full(why));
         }
         if !self.detector.has_quorum() {
-            return Err(ForwardError::Nothing);
+            return Err(ForwardError::NotDelivered);
         }
         match self.raft.client_write(Command::Batch(batch)).await {
             Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(ForwardError::Nothing)
+                Err(ForwardError::NotDelivered)
             }
             Err(RaftError::APIError(_) | RaftError::Fatal(_)) => Err(ForwardError::Unknown),
         }
@@ -357,7 +357,7 @@ impl Peer {
         let index = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         index
             .map(|read| Some(*read.read_log_id().log_id()))
-            .map_err(|_| ForwardError::Nothing)
+            .map_err(|_| ForwardError::NotDelivered)
     }
 }
 

@@ -259,7 +259,7 @@ async fn forward(
     let outcomes = match response {
         Ok(outcomes) => outcomes,
         // The request had no effect, because the target was not reached or is not the leader.
-        Err(ForwardError::Nothing) => return Err(CommitError::NoQuorum),
+        Err(ForwardError::NotDelivered) => return Err(CommitError::NoQuorum),
         Err(ForwardError::Full(why)) => return Err(CommitError::Full(why)),
         Err(ForwardError::Unknown) => {
             // Wait for the log to reveal the outcome.

@@ -17,9 +17,9 @@ const BLOCK: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Splice {
     /// The length of the common prefix.
-    pub head: u32,
+    pub prefix_len: u32,
     /// The length of the common suffix.
-    pub tail: u32,
+    pub suffix_len: u32,
     pub middle: Bytes,
 }
 
@@ -27,16 +27,16 @@ impl Splice {
     /// Returns the splice that turns `old` into `new`, or `None` if it would save too little.
     #[must_use]
     pub fn between(old: &[u8], new: &Bytes) -> Option<Splice> {
-        let head = common_prefix(old, new);
-        let tail = common_suffix(&old[head..], &new[head..]);
-        if head + tail < MIN_SAVED.max(new.len() / 4) {
+        let prefix_len = common_prefix(old, new);
+        let suffix_len = common_suffix(&old[prefix_len..], &new[prefix_len..]);
+        if prefix_len + suffix_len < MIN_SAVED.max(new.len() / 4) {
             return None;
         }
         Some(Splice {
-            head: u32::try_from(head).ok()?,
-            tail: u32::try_from(tail).ok()?,
+            prefix_len: u32::try_from(prefix_len).ok()?,
+            suffix_len: u32::try_from(suffix_len).ok()?,
             // A copy, because a slice would keep the whole object in memory.
-            middle: Bytes::copy_from_slice(&new[head..new.len() - tail]),
+            middle: Bytes::copy_from_slice(&new[prefix_len..new.len() - suffix_len]),
         })
     }
 
@@ -44,13 +44,13 @@ impl Splice {
     /// suffix together.
     #[must_use]
     pub fn onto(&self, old: &[u8]) -> Option<Vec<u8>> {
-        let (head, tail) = (self.head as usize, self.tail as usize);
-        let suffix_start = old.len().checked_sub(tail)?;
-        if suffix_start < head {
+        let (prefix_len, suffix_len) = (self.prefix_len as usize, self.suffix_len as usize);
+        let suffix_start = old.len().checked_sub(suffix_len)?;
+        if suffix_start < prefix_len {
             return None;
         }
-        let mut new = Vec::with_capacity(head + self.middle.len() + tail);
-        new.extend_from_slice(&old[..head]);
+        let mut new = Vec::with_capacity(prefix_len + self.middle.len() + suffix_len);
+        new.extend_from_slice(&old[..prefix_len]);
         new.extend_from_slice(&self.middle);
         new.extend_from_slice(&old[suffix_start..]);
         Some(new)
@@ -125,11 +125,14 @@ mod tests {
         assert_eq!(Splice::between(&old, &Bytes::from(vec![b'y'; 300])), None);
         assert_eq!(Splice::between(b"", &Bytes::from(vec![b'y'; 300])), None);
         let same = Splice::between(&old, &Bytes::from(old.clone())).unwrap();
-        assert_eq!((same.head, same.tail, same.middle.len()), (300, 0, 0));
+        assert_eq!(
+            (same.prefix_len, same.suffix_len, same.middle.len()),
+            (300, 0, 0)
+        );
         // The prefix and the suffix are together one byte longer than `old`.
         let splice = Splice {
-            head: 200,
-            tail: 101,
+            prefix_len: 200,
+            suffix_len: 101,
             middle: Bytes::new(),
         };
         assert_eq!(splice.onto(&old), None);

@@ -488,8 +488,8 @@ mod tests {
             key: Key::from("/registry/core/pods/a/b"),
             at: Revision(7),
             splice: Splice {
-                head: 3,
-                tail: 4,
+                prefix_len: 3,
+                suffix_len: 4,
                 middle: "m".into(),
             },
         });

@@ -174,13 +174,13 @@ impl Transport for ReplicaTransport {
             })
             .await?)
     }
-    /// Forwards a write to the leader. `ForwardError::Nothing` means that the write had no effect,
+    /// Forwards a write to the leader. `ForwardError::NotDelivered` means that the write had no effect,
     /// and `Unknown` that it may have been applied.
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
         let peer = self
             .links
             .reach(self.from, to)
-            .map_err(|_| ForwardError::Nothing)?;
+            .map_err(|_| ForwardError::NotDelivered)?;
         let outcomes = peer.propose(batch).await?;
         let is_response_lost = self.links.reach(self.from, to).is_err();
         if is_response_lost {
@@ -192,7 +192,7 @@ impl Transport for ReplicaTransport {
         let peer = self
             .links
             .reach(self.from, to)
-            .map_err(|_| ForwardError::Nothing)?;
+            .map_err(|_| ForwardError::NotDelivered)?;
         peer.read_index().await
     }
 }

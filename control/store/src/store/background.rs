@@ -24,7 +24,7 @@ use crate::disk::repair::Received;
 use crate::objects::entry::cache;
 use crate::objects::snapshot::Snapshot;
 use crate::objects::txn::Epoch;
-use crate::raft::Roles;
+use crate::raft::ServerMetricsReceiver;
 use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
@@ -174,7 +174,7 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
 
 /// Republishes openraft's server metrics only when the vote, the role or the membership changes.
 /// openraft updates the metrics with every append, which would wake every task that watches them.
-pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> Roles {
+pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> ServerMetricsReceiver {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
     tasks.spawn("roles", async move {
@@ -192,7 +192,7 @@ pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> Roles {
 /// leader and has applied an entry of that epoch, and `None` otherwise.
 pub(crate) fn start_leadership(
     tasks: &Tasks,
-    mut roles: Roles,
+    mut roles: ServerMetricsReceiver,
     shared: &SharedState,
     leadership: watch::Sender<Option<Epoch>>,
 ) {
@@ -224,7 +224,7 @@ pub(crate) fn start_leadership(
 
 /// Stops Raft's ticker while this replica is the leader and the only member. No follower needs
 /// heartbeats then, and heartbeats cause most of an idle server's CPU use.
-pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut roles: Roles) {
+pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut roles: ServerMetricsReceiver) {
     tasks.spawn("ticker", async move {
         loop {
             let alone = {
@@ -397,7 +397,12 @@ pub(crate) fn start_view_maintenance(tasks: &Tasks, shared: &Arc<SharedState>) {
     });
 }
 
-pub(crate) fn start_elections(tasks: &Tasks, raft: Raft, roles: Roles, detector: Arc<Detector>) {
+pub(crate) fn start_elections(
+    tasks: &Tasks,
+    raft: Raft,
+    roles: ServerMetricsReceiver,
+    detector: Arc<Detector>,
+) {
     tasks.spawn("election", election::run(raft, roles, detector));
 }
 

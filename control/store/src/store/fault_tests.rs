@@ -192,8 +192,8 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
         // This splice (an update as a delta) was computed from a different object than the stored
         // one. At the first level, splices are not allowed at all.
         let splice = Splice {
-            head: 5_000,
-            tail: 1,
+            prefix_len: 5_000,
+            suffix_len: 1,
             middle: Bytes::from_static(b"x"),
         };
         let txn = Txn::new().with(Change::Splice {

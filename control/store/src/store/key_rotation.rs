@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::Store;
 use crate::disk::encryption::EncryptionStatus;
 use crate::disk::io::Job;
-use crate::disk::keys::{KEY, KeyError};
+use crate::disk::keys::{KEY_BYTES, KeyError};
 
 impl Store {
     /// Returns this replica's key IDs, and the progress of its re-encryption.
@@ -20,7 +20,7 @@ impl Store {
 
     /// Returns all keys by ID, and the ID of the current key. The keys may be sent only to other
     /// servers of the cluster.
-    pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
+    pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY_BYTES]>, u32) {
         self.inner.encryptor.keys()
     }
 
@@ -41,7 +41,7 @@ impl Store {
     ///
     /// # Errors
     /// A different key has this ID, or the key ring cannot be written.
-    pub fn hold_key(&self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
+    pub fn hold_key(&self, id: u32, key: [u8; KEY_BYTES]) -> Result<(), KeyError> {
         self.inner.encryptor.hold(id, key)
     }
 

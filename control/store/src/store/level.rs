@@ -43,7 +43,7 @@ impl Store {
     ///
     /// # Errors
     /// The server does not support the cluster's level.
-    pub fn fits(&self, id: u64, supports: Level) -> Result<(), MemberError> {
+    pub fn check_supports_level(&self, id: u64, supports: Level) -> Result<(), MemberError> {
         match self.level() {
             level if supports < level => Err(MemberError::Level {
                 id,
@@ -61,7 +61,7 @@ impl Store {
     pub async fn admit(&self, id: u64, address: &str, supports: Level) -> Result<(), MemberError> {
         // The lock keeps the level from rising between the check and the addition.
         let _gate = self.inner.level_gate.lock().await;
-        self.fits(id, supports)?;
+        self.check_supports_level(id, supports)?;
         self.members().add(id, address).await
     }
 
@@ -83,7 +83,7 @@ impl Store {
         }
         let members = self.members().list();
         let members = members.iter().map(|member| member.id);
-        let Some(to) = level::higher(self.level(), members, reports)? else {
+        let Some(to) = level::level_to_raise_to(self.level(), members, reports)? else {
             return Ok(self.level());
         };
         let write = self

@@ -244,7 +244,7 @@ impl Store {
         // The future that confirms a quorum is large, and is boxed because the future of every read
         // and write would otherwise embed it.
         self.inner
-            .rounds
+            .read_rounds
             .join(async || self.confirm().boxed().await)
             .await
     }

@@ -24,7 +24,7 @@ use crate::objects::txn::Epoch;
 use crate::raft::detector::Detector;
 use crate::raft::link::Factory;
 use crate::raft::log::LogStore;
-use crate::raft::machine::{Machine, Raft, SharedState};
+use crate::raft::machine::{Raft, SharedState, StateMachine};
 use crate::raft::raft_config;
 use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::Transport;
@@ -85,7 +85,7 @@ impl Store {
         let shared = Arc::new(SharedState::new(state, watch_cache, applied));
         // `tail` is the newest part of the Raft log, which is kept in memory.
         let log = LogStore::new(tail, io.clone(), config.supports);
-        let machine = Machine::new(shared.clone(), applied, membership, io.clone(), &config);
+        let machine = StateMachine::new(shared.clone(), applied, membership, io.clone(), &config);
         let Consensus {
             raft,
             guard,
@@ -139,23 +139,23 @@ impl Store {
             io,
             encryptor,
             transport,
-            rounds: read::Rounds::default(),
+            read_rounds: read::Rounds::default(),
             leadership,
             detector,
             contact: leader_contact.contact,
-            leaders: leader_contact.leaders,
+            leader_changes: leader_contact.leaders,
             leader_since: leader_contact.leader_since,
             flushes,
             appends,
             commits: Durations::default(),
             proposer,
-            count: proposal_slots,
-            bytes: proposal_bytes,
+            txn_permits: proposal_slots,
+            byte_permits: proposal_bytes,
             halt: tasks.halt.clone(),
             tasks,
             disk_ended,
             alarm,
-            guard,
+            rollback_guard: guard,
             installation: Installation::default(),
             level_gate: tokio::sync::Mutex::default(),
         };
@@ -275,7 +275,7 @@ async fn start_raft(
     config: &StoreConfig,
     node: u64,
     log: &LogStore,
-    machine: Machine,
+    machine: StateMachine,
     transport: &Arc<dyn Transport>,
 ) -> Result<Consensus, OpenError> {
     let settings = raft_config(config).map_err(|error| OpenError::Config(error.to_string()))?;

@@ -112,7 +112,7 @@ impl Store {
             log_bytes: self.inner.log.tail.lock().total,
             ring_bytes: self.inner.shared.watch_cache.bytes(),
             object_bytes: snapshot.state().bytes(),
-            leader_changes: self.inner.leaders.load(Ordering::Relaxed),
+            leader_changes: self.inner.leader_changes.load(Ordering::Relaxed),
             settled: self.inner.shared.forwarded.settled(),
             flushes: self.inner.flushes.read(),
             commits: self.inner.commits.read(),

@@ -53,7 +53,7 @@ impl CachedFrame {
         Self {
             // `Held` also counts the bytes for as long as any watcher still has a reference to
             // them.
-            bytes: Held::bytes(bytes),
+            bytes: Held::track(bytes),
             counter: &CACHED_FRAMES,
         }
     }

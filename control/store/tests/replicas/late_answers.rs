@@ -154,7 +154,7 @@ async fn a_deposed_leader_does_not_confirm_a_read_with_older_responses() {
             let held = held.clone();
             Arc::new(Pipelined { from, inner, held })
         };
-        let cluster = Cluster::over(in_memory, pipelined).await;
+        let cluster = Cluster::with_transports(in_memory, pipelined).await;
         // `leader` waits for a leader other than its argument. The servers' IDs are 1 to 3.
         let old = cluster.leader(None).await;
         let next_id = |id: u64| id % 3 + 1;

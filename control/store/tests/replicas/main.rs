@@ -55,11 +55,11 @@ fn revisions_in(store: &Store) -> Vec<(Key, Revision)> {
 
 impl Cluster {
     async fn new(config: impl Fn(u64) -> StoreConfig) -> Self {
-        Cluster::over(config, |_, transport| transport).await
+        Cluster::with_transports(config, |_, transport| transport).await
     }
 
     /// As `new`, but `wrap` can replace each replica's transport.
-    async fn over(
+    async fn with_transports(
         config: impl Fn(u64) -> StoreConfig,
         wrap: impl Fn(u64, Arc<dyn Transport>) -> Arc<dyn Transport>,
     ) -> Self {

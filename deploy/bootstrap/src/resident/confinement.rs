@@ -34,7 +34,7 @@ pub struct Confinement {
     /// The names of the files that the process creates in its subdirectory `out`, the only
     /// directory that it can write to. Each file gets a symlink in the node's run directory, where
     /// other processes look for the file.
-    pub shared: &'static [&'static str],
+    pub outputs: &'static [&'static str],
 }
 
 impl Confinement {
@@ -44,7 +44,7 @@ impl Confinement {
             cgroup: cgroup(cgroup_parent),
             memory_limit,
             inputs: Vec::new(),
-            shared: &[],
+            outputs: &[],
         }
     }
 

@@ -25,10 +25,10 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory. For each name in `shared`, it also creates a symlink in the run
+    /// Creates the directory. For each name in `outputs`, it also creates a symlink in the run
     /// directory that points into `out`. A process of an earlier release, which ran as root, may
     /// have left a real file in the symlink's place. That file is moved into `out`.
-    pub fn create(&self, shared: &[&str]) -> io::Result<()> {
+    pub fn create(&self, outputs: &[&str]) -> io::Result<()> {
         let out = self.path.join(OUT);
         fs::create_dir_all(&out)?;
         // Both directories get the process's group, but only `out` gets its user.
@@ -36,7 +36,7 @@ impl Directory {
             chown(path, owner, self.user)?;
             fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
-        for name in shared {
+        for name in outputs {
             let link = self.path.with_file_name(name);
             match link.symlink_metadata() {
                 Ok(found) if found.is_symlink() => continue,

@@ -30,7 +30,7 @@ pub(super) struct Translated {
     /// A message and a remedy for each setting that has no effect.
     pub notices: Vec<(String, String)>,
     /// An error message for each setting that Caravel cannot honour.
-    pub mistakes: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// The two settings that change the meaning of the other `etcd-s3-*` keys.
@@ -162,7 +162,7 @@ impl Translated {
                 )),
                 Outcome::Refused { subject, remedy } => {
                     let mistake = format!("{place}: k3s's {subject} is not supported: {remedy}");
-                    self.mistakes.push(mistake);
+                    self.errors.push(mistake);
                 }
             }
         }

@@ -68,7 +68,7 @@ pub fn component(
                 config.network().bridge_addresses_file(),
                 caravel_ingress::BRIDGE_ADDRESSES,
             )],
-            shared: caravel_ingress::SHARED_FILES,
+            outputs: caravel_ingress::SHARED_FILES,
             ..Confinement::new(Service::Ingress, &config.cgroup_parent, memory_limit)
         },
         reloads_ca: false,

@@ -141,7 +141,7 @@ pub async fn join_and_run(
             second_ip,
             detects_address: settings.node_ip.is_empty(),
             detects_second_ip,
-            first: initial_address,
+            initial_address,
             interface: settings.node_interface.clone(),
             server_url: server_url.clone(),
             reload: reload_sender,
@@ -241,7 +241,7 @@ async fn run_with_identity(
         config.listen.set_ip(Family::V6.unspecified());
     }
     // Create the node's directories, and restrict their permissions.
-    caravel_agent::close_directories(&config)?;
+    caravel_agent::restrict_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
     // From here on, every client connects to the local load balancer, which knows the servers.
     let direct_servers = std::mem::replace(

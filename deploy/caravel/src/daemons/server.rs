@@ -83,7 +83,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         snapshot_dir: args.snapshot_dir,
         name: args.name.map_or_else(host_name, Ok)?,
         tls_sans: args.tls_san,
-        token: args.server_token,
+        server_token: args.server_token,
         kubeconfig: args.write_kubeconfig,
         kubeconfig_access: caravel_server::FileAccess {
             mode: args.write_kubeconfig_mode,

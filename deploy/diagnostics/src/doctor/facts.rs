@@ -117,8 +117,10 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersErr
         Ok(members) => members,
         Err(_) => Err(MembersError::TimedOut),
     };
-    // `is_there` selects the voters and learners.
-    let current = members.iter().flatten().filter(|one| member::is_there(one));
+    let current = members
+        .iter()
+        .flatten()
+        .filter(|one| member::is_voter_or_learner(one));
     let servers = join_all(current.map(|member| server(kubeconfig, member))).await;
     (members, servers)
 }

@@ -252,7 +252,7 @@ struct AnnotationEffect {
 fn annotation_effect(ingress: &Value) -> Option<AnnotationEffect> {
     let ingress = caravel_codec::from_value(ingress)
         .ok()
-        .filter(caravel_ingress_rules::is_ours)?;
+        .filter(caravel_ingress_rules::is_recorded_as_ours)?;
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let options = Options::of_other_controllers(namespace, ingress.metadata.annotations.as_ref()?);
     Some(AnnotationEffect {

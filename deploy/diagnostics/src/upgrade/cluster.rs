@@ -81,7 +81,10 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     }
     // Request the health of each server at its own URL, except of the connected server, which has
     // already responded. Only voters and learners are current servers.
-    let current_members = members.members.into_iter().filter(member::is_there);
+    let current_members = members
+        .members
+        .into_iter()
+        .filter(member::is_voter_or_learner);
     let health_requests = current_members.map(async |member| {
         if member.id == connected_health.id {
             return (member.name, Ok(connected_health.clone()));

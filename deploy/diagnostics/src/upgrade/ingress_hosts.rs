@@ -7,7 +7,7 @@
 //! proxy cannot enforce. The proxy then denies all requests for the host. So `shop` is reported,
 //! although it has no annotation itself.
 
-use caravel_ingress_rules::{Options, is_ours};
+use caravel_ingress_rules::{Options, is_recorded_as_ours};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,11 @@ pub struct IngressHosts(BTreeMap<(String, String), BTreeSet<(Effect, String)>>);
 impl IngressHosts {
     /// Records an Ingress. `subject` is the name by which the report refers to it.
     pub fn add(&mut self, subject: &str, object: &Value) {
-        // `is_ours` selects the Ingresses that the built-in controller serves.
-        let Some(ingress) = caravel_codec::from_value(object).ok().filter(is_ours) else {
+        // `is_recorded_as_ours` selects the Ingresses that the built-in controller serves.
+        let Some(ingress) = caravel_codec::from_value(object)
+            .ok()
+            .filter(is_recorded_as_ours)
+        else {
             return;
         };
         let namespace = text(object, "/metadata/namespace");

@@ -67,7 +67,7 @@ pub fn heal_all(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
     let mut all = Vec::new();
     for to in &record.hosts {
-        let network_namespace = layout.pin(&to.name, "net");
+        let network_namespace = layout.namespace_file(&to.name, "net");
         if !network_namespace.exists() {
             continue;
         }
@@ -152,7 +152,7 @@ pub(crate) fn nft(
     args: &[&str],
     commands: &str,
 ) -> anyhow::Result<Vec<u8>> {
-    let pin = layout.pin(host, "net");
+    let pin = layout.namespace_file(host, "net");
     let mut child = Command::new("nsenter")
         .arg(format!("--net={}", pin.display()))
         .arg("nft")

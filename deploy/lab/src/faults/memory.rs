@@ -133,7 +133,7 @@ fn fake_meminfo(layout: &Layout, host: &Host) -> PathBuf {
 /// Returns a command that runs `program` (`mount` or `umount`) in the host's mount namespace, but
 /// outside its capped cgroup.
 fn in_mount_namespace(layout: &Layout, host: &Host, program: &str) -> Command {
-    let namespace_file = layout.pin(&host.name, "mnt");
+    let namespace_file = layout.namespace_file(&host.name, "mnt");
     let mut command = Command::new("nsenter");
     command.arg(format!("--mount={}", namespace_file.display()));
     command.args([program, "--no-mtab", "--no-canonicalize"]);

@@ -81,7 +81,7 @@ pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Resul
     cgroups::remove(&cgroup)?;
     for (namespace, _) in enter::NAMESPACES {
         // The pin is the bind mount that keeps the namespace alive.
-        let pin = layout.pin(&host.name, namespace);
+        let pin = layout.namespace_file(&host.name, namespace);
         match umount2(&pin, MntFlags::MNT_DETACH) {
             // An earlier, interrupted reboot may already have unmounted it.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}

@@ -27,7 +27,7 @@ pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow
     let pins = NAMESPACES
         .iter()
         .map(|(name, flag)| {
-            let pin = layout.pin(host, name);
+            let pin = layout.namespace_file(host, name);
             File::open(&pin)
                 .map(|file| (file, *flag))
                 .with_context(|| format!("open {}: is the lab up?", pin.display()))
@@ -47,7 +47,7 @@ pub fn in_network<T: Send>(
     host: &str,
     work: impl FnOnce() -> std::io::Result<T> + Send,
 ) -> anyhow::Result<T> {
-    let pin = layout.pin(host, "net");
+    let pin = layout.namespace_file(host, "net");
     let file = File::open(&pin).with_context(|| format!("open {}", pin.display()))?;
     let result = spawn::on_own_thread(|| {
         setns(&file, CloneFlags::CLONE_NEWNET).with_context(|| format!("enter {host}"))?;

@@ -69,12 +69,12 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
     fs::write(host_dir.join("hosts"), hosts_file(record, host))?;
     // A pin needs an empty file as its mount point.
     for (namespace, _) in NAMESPACES {
-        fs::write(layout.pin(&host.name, namespace), "")?;
+        fs::write(layout.namespace_file(&host.name, namespace), "")?;
     }
     let resolv_conf_target =
         fs::canonicalize("/etc/resolv.conf").unwrap_or_else(|_| PathBuf::from("/etc/resolv.conf"));
     let run_inside = || prepare(layout, host, &resolv_conf_target);
-    let pin_path = |namespace: &str| layout.pin(&host.name, namespace);
+    let pin_path = |namespace: &str| layout.namespace_file(&host.name, namespace);
     namespaces::create(&run_inside, &pin_path)?;
     links::connect(layout, record, host)?;
     // If the lab uses a CNI plugin, apply the host's saved routes and masquerading rules.

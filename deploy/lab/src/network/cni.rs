@@ -136,8 +136,10 @@ pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     for (program, option) in [("ip", "-batch"), ("nft", "-f")] {
         if let Ok(text) = fs::read_to_string(script_path(layout, host, program)) {
             let mut command = Command::new("nsenter");
-            // `pin` is the path of the file that keeps the host's network namespace alive.
-            command.arg(format!("--net={}", layout.pin(&host.name, "net").display()));
+            command.arg(format!(
+                "--net={}",
+                layout.namespace_file(&host.name, "net").display()
+            ));
             run_with_input(command.args([program, option, "-"]), &text)
                 .with_context(|| format!("connect the pods of {}", host.name))?;
         }

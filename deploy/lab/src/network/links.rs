@@ -179,11 +179,12 @@ pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
 /// Connects a host to its bridges with veth pairs, or to the dead end while it is powered off.
 /// Inside the host, the first link is `eth0`.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
-    // `pin` is the file that refers to the host's network namespace.
-    let pin = layout.pin(&host.name, "net");
+    let namespace_file = layout.namespace_file(&host.name, "net");
     let enter = |program: &str| {
         let mut nsenter = Command::new("nsenter");
-        nsenter.arg(format!("--net={}", pin.display())).arg(program);
+        nsenter
+            .arg(format!("--net={}", namespace_file.display()))
+            .arg(program);
         nsenter
     };
     for (name, value) in sysctls(record, host) {
@@ -204,7 +205,7 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         // there afterwards, an interruption could leave it on this machine.
         let pair = format!(
             "link add {veth} type veth peer name {link} address {mac} netns {}\n",
-            pin.display()
+            namespace_file.display()
         );
         ip(
             &format!("{pair}link set {veth} master {bridge} up\n"),

@@ -35,7 +35,11 @@ pub async fn authority(
         }
     }
     // The old server CA cross-signs the new CA, so that existing clients trust the new cluster.
-    Ok(Authority::succeed(&certificate?, &key?, inherited)?)
+    Ok(Authority::create_successor(
+        &certificate?,
+        &key?,
+        inherited,
+    )?)
 }
 
 /// Keeps the long-lived service account tokens in the exported Secrets valid.

@@ -7,7 +7,7 @@
 
 use caravel_api::{Catalog, Meta, Selector};
 use caravel_scrape::exposition::{Format, parse};
-use caravel_scrape::{Recorded, Windows};
+use caravel_scrape::{PageIdentity, Windows};
 
 use super::*;
 use crate::promql::{Query, Value};
@@ -66,7 +66,7 @@ impl World {
                 ..Meta::default()
             }));
         }
-        let source = Recorded {
+        let source = PageIdentity {
             key: pod.into(),
             namespace: namespace.into(),
             pod: name.into(),
@@ -235,7 +235,7 @@ fn a_node_reports_only_its_own_pods_and_their_services() {
     // The pod `shop/b` is deleted, but its node still reports it.
     world.inventory.0.pop();
     world.scrape(N1, "bank/a", &["web"], 30_000, "load 1\n");
-    let source = Recorded {
+    let source = PageIdentity {
         key: "shop/b".into(),
         namespace: "shop".into(),
         pod: "b".into(),

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
 
-use super::{MAX_KEEP_MS, MIN_KEEP_MS, MISSING, Recorded, Window, Windows};
+use super::{MAX_KEEP_MS, MIN_KEEP_MS, MISSING, PageIdentity, Window, Windows};
 use crate::share::{self, Demands};
 use crate::wire::{Answer, Family, PodSeries, SeriesRequest, Values, Want, WireSelector};
 use crate::{MetricType, NAME, Selector, Series, TARGET_LABELS, TYPE};
@@ -190,7 +190,7 @@ impl Windows {
     fn is_selected(
         &self,
         selector: &Selector,
-        source: &Recorded,
+        source: &PageIdentity,
         series: &Series,
         metric_type: MetricType,
     ) -> bool {
@@ -221,7 +221,7 @@ impl Windows {
 
 /// The sorted names of the labels that a query sees: the series' own, `namespace`, `node`, `pod`
 /// and `service`.
-fn label_names<'a>(series: &'a Series, source: &Recorded) -> Vec<&'a str> {
+fn label_names<'a>(series: &'a Series, source: &PageIdentity) -> Vec<&'a str> {
     let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
     labels.extend(TARGET_LABELS);
     // The series of the node's Ingress proxy belong to no pod.

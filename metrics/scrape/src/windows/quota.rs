@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Recorded, Windows};
+use super::{PageIdentity, Windows};
 use crate::{Samples, Series};
 
 pub(super) const MAX_PER_NODE: usize = 100_000;
@@ -46,7 +46,7 @@ pub(super) enum QuotaFit {
 }
 
 /// The cost of a page with these series. Each Service that selects the pod adds 1.
-pub(super) fn cost<'a>(page: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
+pub(super) fn cost<'a>(page: &PageIdentity, series: impl Iterator<Item = &'a Series>) -> usize {
     PAGE_COST
         + page.services.len()
         + series
@@ -59,7 +59,7 @@ impl Windows {
     /// quota. Nothing is evicted unless the scrape then fits.
     pub(super) fn make_room(
         &mut self,
-        page: &Recorded,
+        page: &PageIdentity,
         scrape: &Samples,
     ) -> Result<QuotaFit, QuotaError> {
         let window = self.by_key.get(&page.key);
@@ -84,7 +84,7 @@ impl Windows {
     }
 
     /// Returns the keys of the pages to evict, so that `page` fits with `new_cost`.
-    fn victims(&self, page: &Recorded, new_cost: usize) -> Result<Vec<String>, QuotaError> {
+    fn victims(&self, page: &PageIdentity, new_cost: usize) -> Result<Vec<String>, QuotaError> {
         let mut others: Vec<_> = self
             .by_key
             .values()

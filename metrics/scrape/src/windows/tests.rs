@@ -14,8 +14,8 @@ const ALL_NAMESPACES: &str = "";
 const LARGE_LABEL_BYTES: usize = 4000;
 
 /// The metrics endpoint of a pod in the namespace `shop`, which these Services select.
-fn pod(name: &str, services: &[&str]) -> Recorded {
-    Recorded {
+fn pod(name: &str, services: &[&str]) -> PageIdentity {
+    PageIdentity {
         key: name.into(),
         namespace: "shop".into(),
         pod: name.into(),
@@ -151,8 +151,8 @@ fn the_list_of_families_is_sent_only_when_it_has_changed() {
     assert_eq!(windows.answer(&request, 30_000).families.len(), 3);
 }
 
-fn pod_in(namespace: &str, name: &str) -> Recorded {
-    Recorded {
+fn pod_in(namespace: &str, name: &str) -> PageIdentity {
+    PageIdentity {
         key: format!("{namespace}/{name}"),
         namespace: namespace.into(),
         ..pod(name, &[])
@@ -198,7 +198,7 @@ fn a_pods_series_quota_counts_label_size_and_series_from_earlier_scrapes() {
         assert!(windows.by_key["a/p"].cost <= quota::MAX_PER_POD);
     }
     // A second endpoint of the same pod shares the pod's quota.
-    let second = Recorded {
+    let second = PageIdentity {
         key: "second".into(),
         ..pod_in("a", "p")
     };

@@ -50,7 +50,7 @@ impl Assembly {
             desired_static_pods: self.desired_static_pods.subscribe(),
             mirrors: self.mirrors.clone(),
             // This channel yields the pod network once it is set up.
-            network: self.network.opened(),
+            network: self.network.pod_network_watch(),
             policies: self.network.policies(),
             rules_changed: self.network.rules_changed(),
             stop: self.stop.clone(),

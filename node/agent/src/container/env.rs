@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
-use caravel_volumes::{Facts, Objects, downward};
+use caravel_volumes::{Facts, FetchedObjects, downward};
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 
@@ -28,7 +28,7 @@ pub(crate) struct EnvError(pub String);
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
-    (objects, volumes): (&Objects, &BTreeMap<String, std::path::PathBuf>),
+    (objects, volumes): (&FetchedObjects, &BTreeMap<String, std::path::PathBuf>),
     services: &[Arc<Service>],
     facts: &Facts,
 ) -> Result<Environment, EnvError> {
@@ -152,7 +152,7 @@ fn value_from(
     container: &Container,
     namespace: &str,
     source: &EnvVarSource,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
 ) -> Result<Option<Vec<u8>>, EnvError> {
     if let Some(field) = &source.field_ref {
@@ -292,13 +292,13 @@ mod tests {
         use serde_json::json;
         let of_secret =
             json!({"name": "A", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}});
-        let secret = |data: &str| Objects {
+        let secret = |data: &str| FetchedObjects {
             secrets: [(
                 "s".to_owned(),
                 Arc::new(serde_json::from_value(json!({"data": {"k": data}})).unwrap()),
             )]
             .into(),
-            ..Objects::default()
+            ..FetchedObjects::default()
         };
         let copy = json!({"name": "B", "value": "<$(A)>"});
         let double = json!({"name": "A", "value": "$(A)$(A)"});
@@ -343,13 +343,13 @@ mod tests {
                 {"name": "A", "value": "2"}, {"name": "WEB_PORT", "value": "mine"}
             ]}]}}))
         .unwrap();
-        let objects = Objects {
+        let objects = FetchedObjects {
             config_maps: [(
                 "m".to_owned(),
                 Arc::new(serde_json::from_str(r#"{"data":{"x":"cm"}}"#).unwrap()),
             )]
             .into(),
-            ..Objects::default()
+            ..FetchedObjects::default()
         };
         let services = [
             service("n", "web", "10.43.0.5"),
@@ -390,7 +390,7 @@ mod tests {
         let error = environment(
             &pod,
             container,
-            (&Objects::default(), &BTreeMap::new()),
+            (&FetchedObjects::default(), &BTreeMap::new()),
             &[],
             &Facts::default(),
         )

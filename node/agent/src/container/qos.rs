@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use caravel_api::Quantity;
 use caravel_pod::qos::class;
 use caravel_pod::resize::RESIZABLE;
-use caravel_pod::resources::{ceiling, of_containers, requested, requests};
+use caravel_pod::resources::{ceiling, of_containers, parse_requests, requests};
 use caravel_pod::spec::{containers, is_sidecar};
 use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
@@ -219,7 +219,7 @@ fn protected_memory(spec: &PodSpec, name: &str) -> i128 {
     if init.any(|init| init.name == name && is_sidecar(init)) {
         own = own.max(spec.containers.iter().map(request).min().unwrap_or(0));
     }
-    let of_pod = bytes(requested(spec.resources.as_ref()).remove("memory"));
+    let of_pod = bytes(parse_requests(spec.resources.as_ref()).remove("memory"));
     let spare = (of_pod - bytes(of_containers(spec).remove("memory"))).max(0);
     own + spare / i128::try_from(containers(spec).count().max(1)).unwrap_or(1)
 }

@@ -10,7 +10,7 @@ use caravel_images::{Image, PeerUse, Reference, StoreError};
 use caravel_kubelet::cri::image_service_server::ImageService;
 use caravel_kubelet::cri::{self, Empty, ImageRequest};
 use caravel_node_server::stats::walks::Walks;
-use caravel_runtime::Written;
+use caravel_runtime::DiskUsage;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -164,7 +164,7 @@ impl ImageService for Images {
                     .iter()
                     .map(|image| image.size)
                     .fold(0, u64::saturating_add);
-                Written { bytes, inodes: 0 }
+                DiskUsage { bytes, inodes: 0 }
             }
         };
         let usage = stats::file_system(store.directory(), used, caravel_host::clock::machine_now());

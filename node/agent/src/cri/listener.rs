@@ -24,7 +24,7 @@ use tonic::codegen::Service as _;
 
 use super::CriServer;
 use super::images::Images;
-use super::service::Containers;
+use super::service::CriRuntimeService;
 
 /// The socket's path below the run directory. The socket has its own directory, so that a pod can
 /// mount the directory and still find the new socket after the daemon has restarted.
@@ -50,7 +50,7 @@ pub(super) struct ListenError {
 
 #[derive(Clone)]
 struct Services {
-    runtime: RuntimeServiceServer<Containers>,
+    runtime: RuntimeServiceServer<CriRuntimeService>,
     images: ImageServiceServer<Images>,
 }
 
@@ -59,7 +59,8 @@ pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
     let listener = caravel_host::blocking(|| server.socket.listen(&path));
     let listener = listener.map_err(|source| ListenError { path, source })?;
     let readers = Arc::new(Semaphore::new(MAX_READERS));
-    let runtime = RuntimeServiceServer::new(Containers::new(server.clone(), readers.clone()));
+    let runtime =
+        RuntimeServiceServer::new(CriRuntimeService::new(server.clone(), readers.clone()));
     let images = ImageServiceServer::new(Images::new(server, readers));
     let services = Services {
         runtime: runtime.max_decoding_message_size(MAX_REQUEST_BYTES),

@@ -25,7 +25,7 @@ use crate::pod::steps::stop;
 
 type Reply<T> = Result<Response<T>, Status>;
 
-pub(super) struct Containers {
+pub(super) struct CriRuntimeService {
     server: Arc<CriServer>,
     /// Reads snapshots of the runtime's sandboxes and containers.
     inventory: Inventory,
@@ -34,7 +34,7 @@ pub(super) struct Containers {
     streams: Streams,
 }
 
-impl Containers {
+impl CriRuntimeService {
     /// `readers` limits the number of calls that read a snapshot at once.
     pub fn new(server: Arc<CriServer>, readers: Arc<Semaphore>) -> Self {
         let CriServer { runtime, pods, .. } = &*server;
@@ -113,7 +113,7 @@ fn unless_deleted<T>(found: Result<T, Status>, id: &str) -> Result<Option<T>, St
 }
 
 #[tonic::async_trait]
-impl RuntimeService for Containers {
+impl RuntimeService for CriRuntimeService {
     type GetContainerEventsStream = BoxStream<'static, Result<cri::ContainerEvent, Status>>;
 
     async fn version(&self, _: Request<Empty>) -> Reply<cri::VersionResponse> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_cri::stats::{self, Sample, count};
+use caravel_cri::stats::{self, Sample, unsigned};
 use caravel_cri::{Container, Sandbox, Snapshot};
 use caravel_kubelet::cri;
 use caravel_node_server::stats::network_use;
@@ -106,7 +106,7 @@ impl StatsReader {
     fn sample(&self, id: &str, stats: Stats) -> Sample {
         // Record this reading, so that `rates.of` returns the updated CPU usage rate.
         self.rates
-            .rate(id, stats.cpu_nanos, std::time::Instant::now());
+            .add_sample(id, stats.cpu_nanos, std::time::Instant::now());
         Sample {
             at: caravel_host::clock::machine_now(),
             nanocores: self.rates.of(id),
@@ -129,10 +129,10 @@ fn interfaces_of(pid: i32) -> Vec<cri::InterfaceUsage> {
     let all = network_use::of_process(pid).into_iter();
     let described = all.map(|(name, usage)| cri::InterfaceUsage {
         name,
-        rx_bytes: count(usage.receive_bytes),
-        rx_errors: count(usage.receive_errors),
-        tx_bytes: count(usage.transmit_bytes),
-        tx_errors: count(usage.transmit_errors),
+        rx_bytes: unsigned(usage.receive_bytes),
+        rx_errors: unsigned(usage.receive_errors),
+        tx_bytes: unsigned(usage.transmit_bytes),
+        tx_errors: unsigned(usage.transmit_errors),
     });
     described.collect()
 }

@@ -27,7 +27,7 @@ pub const PLUGIN_SOCKETS: [&str; 2] = ["device-plugins/kubelet.sock", "pod-resou
 ///
 /// # Errors
 /// A directory cannot be created, or its permissions cannot be changed.
-pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
+pub fn restrict_directories(config: &NodeConfig) -> anyhow::Result<()> {
     // The kubelet directory is readable by its group, as upstream's is, because drivers may run with that group.
     for (directory, allowed) in [
         (&config.kubelet_dir, 0o750),

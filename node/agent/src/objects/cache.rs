@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_node_state::api::{Api, code};
-use caravel_volumes::{Needs, Objects, Source, TokenFailure, TokenRequest};
+use caravel_volumes::{FetchedObjects, Needs, Source, TokenFailure, TokenRequest};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{
     BoundObjectReference, TokenRequest as ApiTokenRequest, TokenRequestSpec,
@@ -104,7 +104,7 @@ impl ObjectCache {
     /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and
     /// fails only the volumes that need it. The caller must then retry by itself, because
     /// [`Self::stale`] does not report the failure. It stays false until the object changes again.
-    pub async fn of_volumes(&self, pod: &Pod) -> Objects {
+    pub async fn of_volumes(&self, pod: &Pod) -> FetchedObjects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
         // Start the watches before reading, so that no change is missed in between.
@@ -113,7 +113,7 @@ impl ObjectCache {
         for key in &watched_keys {
             // Record the revision that the pod's volumes will reflect. The read below returns at
             // least the newest revision that the watch has seen.
-            self.watches.used(uid, key, self.watches.newest(key));
+            self.watches.record_used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
             let token = self.token(pod, request.clone()).await;
@@ -137,7 +137,7 @@ impl ObjectCache {
             // The read may be ahead of the watch. Record its revision, so that the pod does not
             // become stale when the watch catches up.
             if let Some(revision) = revision_of(&objects, key) {
-                self.watches.used(uid, key, revision);
+                self.watches.record_used(uid, key, revision);
             }
         }
         objects.tokens.extend(tokens);
@@ -164,7 +164,7 @@ impl ObjectCache {
         &self,
         pod: &Pod,
         container: &Container,
-    ) -> Result<Objects, FetchError> {
+    ) -> Result<FetchedObjects, FetchError> {
         self.read_environment(pod, container, self.offline_cache.as_ref())
             .await
     }
@@ -174,10 +174,10 @@ impl ObjectCache {
         pod: &Pod,
         container: &Container,
         cache: Option<&CachedObjects>,
-    ) -> Result<Objects, FetchError> {
+    ) -> Result<FetchedObjects, FetchError> {
         let (maps, secrets) = caravel_volumes::env_needs(container);
         if maps.is_empty() && secrets.is_empty() {
-            return Ok(Objects::default());
+            return Ok(FetchedObjects::default());
         }
         let uid = pod.metadata.uid();
         // If an earlier read is remembered, give up on the API server sooner.
@@ -322,7 +322,7 @@ fn keys_to_watch(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
         .collect()
 }
 
-fn revision_of(objects: &Objects, key: &Key) -> Option<u64> {
+fn revision_of(objects: &FetchedObjects, key: &Key) -> Option<u64> {
     let metadata = match key.kind {
         Kind::ConfigMap => &objects.config_maps.get(&key.name)?.metadata,
         Kind::Secret => &objects.secrets.get(&key.name)?.metadata,
@@ -339,7 +339,7 @@ async fn fetch(
     pod: &Pod,
     maps: BTreeSet<String>,
     secrets: BTreeSet<String>,
-) -> (Objects, Option<FetchError>) {
+) -> (FetchedObjects, Option<FetchError>) {
     let namespace = pod.metadata.namespace();
     let maps = maps
         .into_iter()
@@ -352,10 +352,10 @@ async fn fetch(
         futures::future::join_all(secrets)
     );
     let mut errors = Vec::new();
-    let mut objects = Objects {
+    let mut objects = FetchedObjects {
         config_maps: existing(maps, Source::ConfigMap, &mut errors),
         secrets: existing(secrets, Source::Secret, &mut errors),
-        ..Objects::default()
+        ..FetchedObjects::default()
     };
     for (source, error) in &errors {
         objects.failures.insert(source.clone(), error.to_string());

@@ -12,7 +12,7 @@ use caravel_node_state::api::{Api, message};
 use caravel_node_state::pods::Pods;
 use caravel_pod::placement::NodeTerm;
 use caravel_pod::volumes::{restrict, used_with};
-use caravel_volumes::{Claimed, Objects, local_path};
+use caravel_volumes::{Claimed, FetchedObjects, local_path};
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume, Pod};
 
 use crate::config::NodeConfig;
@@ -63,7 +63,11 @@ impl Claims {
 
     /// Checks that the pod may use its claims on this node, and publishes its CSI volumes. Adds the
     /// claims and the published volumes to `objects`, the inputs for setting up the pod's volumes.
-    pub async fn acquire(&self, pod: &Pod, objects: &mut Objects) -> Result<(), ClaimsError> {
+    pub async fn acquire(
+        &self,
+        pod: &Pod,
+        objects: &mut FetchedObjects,
+    ) -> Result<(), ClaimsError> {
         objects.claims = claims::of_pod(&self.api, pod).await?;
         check_not_held(&objects.claims)?;
         check_node_affinity(&self.api, &self.node_name, &objects.claims).await?;
@@ -80,7 +84,7 @@ impl Claims {
     pub async fn repair_shares(&self, pod: &Pod, container: &str) -> Result<(), ClaimsError> {
         if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
             let restricted = Box::new(with_volumes_needed_by(pod, container));
-            Box::pin(self.acquire(&restricted, &mut Objects::default())).await?;
+            Box::pin(self.acquire(&restricted, &mut FetchedObjects::default())).await?;
         }
         Ok(())
     }

@@ -172,7 +172,7 @@ impl WatchManager {
     }
 
     /// Records that the pod's volumes reflect this revision of the object, or a later one.
-    pub fn used(&self, pod: &str, key: &Key, revision: u64) {
+    pub fn record_used(&self, pod: &str, key: &Key, revision: u64) {
         self.known.lock().record_used(pod, key, revision);
     }
 

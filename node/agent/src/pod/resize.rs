@@ -2,7 +2,7 @@
 //! `doPodResizeAction` of pkg/kubelet/kuberuntime.
 //!
 //! 1. The containers whose resize policy requires a restart are stopped (`needs_restart`).
-//! 2. Once they have exited (`is_due`), `change` collects the new values and `apply` writes them.
+//! 2. Once they have exited (`is_due`), `plan_change` collects the new values and `apply` writes them.
 //! 3. Containers may start again. Until then, `blocks_starts` holds them back.
 //!
 //! Each `spec` here has the resources that the node has allocated to the pod. `observed.resize` has
@@ -142,7 +142,7 @@ pub(super) fn blocks_starts(spec: &PodSpec, observed: &Observed) -> bool {
     }
 }
 
-pub(super) fn change(spec: &PodSpec, observed: &Observed) -> Change {
+pub(super) fn plan_change(spec: &PodSpec, observed: &Observed) -> Change {
     let running_containers = running(spec, observed)
         .map(|(container, attempt)| (attempt.id.clone(), qos::effective(spec, container)));
     Change {

@@ -106,7 +106,7 @@ fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> 
         ("prefix", prefix.as_str()),
     ];
     Some(rusty_s3::signing::sign(
-        &caravel_host::clock::system().try_into().ok()?,
+        &caravel_host::clock::trusted().try_into().ok()?,
         Method::Get,
         url,
         id?,

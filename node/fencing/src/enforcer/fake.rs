@@ -33,7 +33,7 @@ impl FakeEnforcer {
     ) -> Self {
         let deadlines = Deadlines::new(run_dir.as_ref());
         // Make the runtime refuse to start the containers of a pod whose deadline has passed.
-        runtime.obey(deadlines.clone());
+        runtime.enforce_deadlines(deadlines.clone());
         Self {
             deadlines,
             pods_dir: kubelet_dir.as_ref().join("pods"),

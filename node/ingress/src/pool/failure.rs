@@ -45,7 +45,7 @@ impl Failure {
     }
 
     /// Whether the pod responded with invalid HTTP. Such a request is not retried, as in nginx.
-    pub(super) fn is_final(&self) -> bool {
+    pub(super) fn is_invalid_response(&self) -> bool {
         matches!(self, Self::Http { error, .. } if error.is_parse())
     }
 
@@ -80,7 +80,7 @@ impl Failure {
             Self::Tls(..) => "the TLS handshake with the backend failed\n",
             Self::NoHttp2(_) => "the backend does not speak HTTP/2\n",
             Self::StreamLimit(_) => "the backend is at its limit of HTTP/2 streams\n",
-            Self::Http { .. } if self.is_final() => {
+            Self::Http { .. } if self.is_invalid_response() => {
                 "the backend's response is not valid HTTP, or its headers are too large\n"
             }
             Self::Http { .. } => "the backend closed the connection without a response\n",

@@ -32,7 +32,7 @@ pub(crate) struct Gateways {
     /// The compiled routes, by the name of their ConfigMap.
     routes: imbl::HashMap<String, Arc<Compiled<Vec<Target>>>>,
     /// Whether any Gateway exists, even one that has no node port yet.
-    pub exist: bool,
+    pub has_gateways: bool,
 }
 
 impl Gateways {
@@ -128,7 +128,7 @@ impl Builder {
                 all.map(|frontend| (frontend.port.node_port, frontend.clone()))
                     .collect(),
             );
-            self.current.exist = !self.frontends.is_empty();
+            self.current.has_gateways = !self.frontends.is_empty();
         }
     }
 }

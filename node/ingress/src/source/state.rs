@@ -32,6 +32,6 @@ impl State {
 
     /// Whether the proxy has an Ingress or a Gateway to serve.
     pub fn is_needed(&self) -> bool {
-        self.has_ingresses || self.gateways.exist
+        self.has_ingresses || self.gateways.has_gateways
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use caravel_cni::Attachments;
 use caravel_host::spawn_blocking;
-use caravel_network::policy::{Enforcer, Machine, Objects};
+use caravel_network::policy::{ClusterObjects, Enforcer, LocalNode};
 use caravel_network::services::Nft;
 use caravel_network::{Attached, FirewallError, Monitor};
 use caravel_node_state::events::Events;
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Policies, Received};
-use crate::cni::attached;
+use crate::cni::primary_and_secondary;
 use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 use crate::shared::bridge::PodNetworkWatch;
@@ -66,12 +66,12 @@ pub(crate) struct PolicyRules {
 
 /// The inputs of a sync that left no namespace stale. Syncing them again would change nothing.
 struct Applied {
-    objects: Arc<Objects>,
-    machine: Machine,
+    objects: Arc<ClusterObjects>,
+    machine: LocalNode,
 }
 
 impl Applied {
-    fn is_same(&self, objects: &Arc<Objects>, machine: &Machine) -> bool {
+    fn is_same(&self, objects: &Arc<ClusterObjects>, machine: &LocalNode) -> bool {
         Arc::ptr_eq(&self.objects, objects) && self.machine == *machine
     }
 }
@@ -171,7 +171,7 @@ impl PolicyRules {
 
     /// Returns the properties of this node that the rules depend on, or `None` until its pod ranges
     /// and its pods are known.
-    async fn describe_machine(&self, has_policies: bool) -> Option<Machine> {
+    async fn describe_machine(&self, has_policies: bool) -> Option<LocalNode> {
         let builtin_network = self.network.borrow().clone();
         let cluster = self.settings.cluster_cidr;
         let is_builtin = !self.settings.has_plugin_network();
@@ -180,7 +180,7 @@ impl PolicyRules {
         } else {
             cluster
         };
-        let mut machine = Machine {
+        let mut machine = LocalNode {
             ranges,
             is_builtin,
             pods: BTreeMap::new(),
@@ -217,7 +217,7 @@ impl PolicyRules {
     fn plugin_addresses(&self) -> Vec<(String, Attached)> {
         let mut addresses = Vec::new();
         for (uid, ips) in self.attachments.all_addresses() {
-            if let Some(pod_addresses) = attached(&ips, self.settings.cluster_cidr) {
+            if let Some(pod_addresses) = primary_and_secondary(&ips, self.settings.cluster_cidr) {
                 addresses.push((uid, pod_addresses));
             }
         }
@@ -241,7 +241,7 @@ impl PolicyRules {
 
     fn publish_coverage(
         &self,
-        machine: &Machine,
+        machine: &LocalNode,
         stale: &BTreeSet<&str>,
         revision: u64,
         has_policies: bool,
@@ -270,7 +270,7 @@ impl PolicyRules {
     fn report_over_budget(
         &self,
         reports: &mut BudgetReports,
-        objects: &Objects,
+        objects: &ClusterObjects,
         enforcer: &Enforcer<Nft>,
     ) {
         let over_budget = enforcer.over_budget();
@@ -307,8 +307,8 @@ impl PolicyRules {
 /// Runs `Enforcer::sync` on a blocking thread, and hands the enforcer back with the result.
 async fn sync(
     mut enforcer: Enforcer<Nft>,
-    objects: Arc<Objects>,
-    machine: Machine,
+    objects: Arc<ClusterObjects>,
+    machine: LocalNode,
 ) -> (Enforcer<Nft>, Result<bool, FirewallError>) {
     spawn_blocking(move || {
         let result = enforcer.sync(&objects, &machine);
@@ -331,7 +331,7 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
 /// Maps each pod's UID to its IP and to the revision of the policies that are in force for the pod.
 /// A pod of a stale namespace keeps its entry from `before`, or is left out if it has none.
 fn covered_pods(
-    machine: &Machine,
+    machine: &LocalNode,
     stale: &BTreeSet<&str>,
     revision: u64,
     before: &BTreeMap<String, (IpAddr, u64)>,

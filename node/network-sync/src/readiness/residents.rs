@@ -35,7 +35,7 @@ impl ResidentCheck {
             );
             let problems: Vec<String> = current.into_iter().map(describe).collect();
             let problem = (!problems.is_empty()).then(|| problems.join("; "));
-            health::report(&self.health, Part::Residents, problem);
+            health::report(&self.health, Part::HelperProcesses, problem);
             if failures.changed().await.is_err() {
                 return;
             }

@@ -2,7 +2,7 @@
 //! used by programs on this machine. The Service rules leave such ports alone, so that a Service
 //! cannot take a program's traffic.
 //!
-//! The result is written to the `Machine`, which describes this node to the Service rules.
+//! The result is written to the `NodeProperties`, which describes this node to the Service rules.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use caravel_ingress_rules::traffic::LISTENERS;
 use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Port, node};
 use caravel_network::listeners::{self, Listeners};
-use caravel_network::services::{HostPort, Machine, Usage};
+use caravel_network::services::{HostPort, NodeProperties, Usage};
 use caravel_privileges::SharedFile;
 
 /// The Ingress proxy records each of its listening sockets in the directory `LISTENERS`, as a file
@@ -47,7 +47,7 @@ impl BusyPorts {
     pub fn find(
         &mut self,
         usage: &Usage,
-        machine: &mut Machine,
+        machine: &mut NodeProperties,
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {

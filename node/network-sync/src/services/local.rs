@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use caravel_cni::Attachments;
 use caravel_net::{Port, node};
-use caravel_network::services::{DnsPorts, HostPort, Machine, Nft, Occupied};
+use caravel_network::services::{DnsPorts, HostPort, Nft, NodeProperties, Occupied};
 use caravel_network::{FirewallError, ServiceProxy};
 use caravel_node_state::pods::Pods;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -55,14 +55,14 @@ impl LocalRules {
 
     /// Returns the node's properties that the rules depend on. `own` is this node's Node object.
     /// Fields that depend on other objects are left empty, for the caller to fill in.
-    pub(super) fn machine(&self, own: Option<&Node>) -> Machine {
+    pub(super) fn machine(&self, own: Option<&Node>) -> NodeProperties {
         let external = own
             .iter()
             .flat_map(|own| node::addresses(own, "ExternalIP"));
         let assigned = own.and_then(node::pod_ranges);
         let is_encrypted = *self.facts.encrypts.borrow();
         let wireguard_port = is_encrypted.then(|| Port::udp(self.settings.wireguard_port));
-        Machine {
+        NodeProperties {
             addresses: self.settings.node_ips().chain(external).collect(),
             ports_in_use: BTreeSet::new(),
             reserved_ports: RESERVED_PORTS

@@ -2,7 +2,7 @@
 //! when another process changes the rules, and periodically.
 //!
 //! The [`ServiceProxy`] builds and applies the rules from two inputs. Its [`Catalog`] holds the
-//! Services and their EndpointSlices. A [`Machine`] holds the properties of this node and of the
+//! Services and their EndpointSlices. A [`NodeProperties`] holds the properties of this node and of the
 //! cluster's configuration.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use caravel_host::blocking;
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Announcements;
-use caravel_network::services::{Catalog, Cluster, Connections, DnsPorts, Machine, Nft};
+use caravel_network::services::{Catalog, Cluster, Connections, DnsPorts, Nft, NodeProperties};
 use caravel_network::{Monitor, ServiceProxy};
 use caravel_node_state::annotations::Annotations;
 use caravel_node_state::changes::{Changed, Changes};
@@ -156,7 +156,7 @@ impl ServiceRules {
     /// 3. It updates what follows from the rules: health check ports, the Node's annotation, the
     ///    values that other components read, and connections to unreachable nodes.
     /// 4. It reports the node's health.
-    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: Machine) {
+    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: NodeProperties) {
         let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
         // If another process has changed the table, make the next sync replace the whole table.
@@ -186,7 +186,7 @@ impl ServiceRules {
             let sync_result = proxy.sync(&machine, &host_ports);
             // After a failed sync, the previous rules may still be in force.
             let has_table =
-                sync_result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
+                sync_result.is_ok() || proxy.tables_exist(machine.cluster_cidr).unwrap_or(false);
             (sync_result, has_table)
         });
         let is_synced = sync_result.is_ok();
@@ -279,7 +279,7 @@ impl ServiceRules {
     fn release_connections(
         &self,
         state: &mut State,
-        machine: &Machine,
+        machine: &NodeProperties,
         has_new_rules: bool,
     ) -> bool {
         let ranges_of = |name: &str| {
@@ -301,7 +301,7 @@ impl ServiceRules {
 
     /// Returns `None` until all inputs have synced, so that incomplete rules never replace the
     /// previous daemon's.
-    fn machine(&self) -> Option<Machine> {
+    fn machine(&self) -> Option<NodeProperties> {
         let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
         let has_nodes = matches!(self.nodes.wait_until_ready().now_or_never(), Some(Ok(())));
         if !has_nodes {
@@ -314,7 +314,7 @@ impl ServiceRules {
         let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
         let has_bridge_addresses =
             bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
-        (has_services_and_pods && has_slices && has_bridge_addresses).then(|| Machine {
+        (has_services_and_pods && has_slices && has_bridge_addresses).then(|| NodeProperties {
             bridge_addresses: bridge_addresses.unwrap_or_default(),
             service_cidrs: service_ranges(&self.service_cidrs),
             zone: zone(&self.nodes, &self.settings.name),
@@ -358,7 +358,7 @@ struct ClusterAddresses {
 
 impl ClusterAddresses {
     /// Refreshes the addresses, and copies them and the API servers' ports into `machine`.
-    fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut Machine) {
+    fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut NodeProperties) {
         let servers = api_endpoints(&rules.slices);
         // Ignore an empty list. A restarting API server removes itself from the endpoints for a
         // moment, and its port must stay reserved meanwhile.
@@ -386,7 +386,7 @@ impl ClusterAddresses {
 /// Checks that the table still exists. If it does not, the next reconcile recreates it.
 fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
     let _stall_guard = busy_for(STALL_LIMIT);
-    if let Err(error) = blocking(|| proxy.check(pods)) {
+    if let Err(error) = blocking(|| proxy.tables_exist(pods)) {
         tracing::warn!(%error, "service rules not checked");
     }
 }

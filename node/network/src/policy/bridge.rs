@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use caravel_net::{Family, number};
 
-use super::Machine;
+use super::LocalNode;
 use super::table::Table;
 use crate::nftables::syntax::Syntax as _;
 use crate::pods::veth_name;
@@ -80,7 +80,7 @@ const TO_POD: &[&str] = &[
 /// Builds the nftables table of the family `bridge`. `isolated` has the IPs of the pods that an
 /// ingress or egress policy selects. The table is empty if the node uses a CNI plugin instead of
 /// the built-in pod network.
-pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
+pub(super) fn table(machine: &LocalNode, isolated: &BTreeSet<IpAddr>) -> Table {
     if !machine.is_builtin {
         return Table::new("bridge");
     }
@@ -92,12 +92,12 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
     );
     let isolated_veth_ips = veth_ips.iter().filter(|(_, ip)| isolated.contains(ip));
     let mut table = Table::new("bridge");
-    table.set(
+    table.add_set(
         "ports",
         "ifname",
         veth_ips.iter().map(|(veth, _)| veth.clone()),
     );
-    table.set(
+    table.add_set(
         "isolated-ports",
         "ifname",
         isolated_veth_ips.map(|(veth, _)| veth.clone()),
@@ -107,17 +107,17 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         let address_type = family.addr();
         let owners = in_family().map(|(veth, ip)| format!("{veth} . {ip}"));
         let isolated_ips = isolated.iter().filter(|ip| family.has(**ip));
-        table.set(
+        table.add_set(
             &format!("pods{suffix}"),
             address_type,
             in_family().map(|(_, ip)| ip.to_string()),
         );
-        table.set(
+        table.add_set(
             &format!("owners{suffix}"),
             &format!("ifname . {address_type}"),
             owners,
         );
-        table.set(
+        table.add_set(
             &format!("isolated{suffix}"),
             address_type,
             isolated_ips.map(IpAddr::to_string),
@@ -132,18 +132,18 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         )
     };
     let adverts = veth_ips.iter().filter(|(_, ip)| ip.is_ipv6()).map(advert);
-    table.chain("adverts", adverts.chain(["drop".to_owned()]).collect());
+    table.add_chain("adverts", adverts.chain(["drop".to_owned()]).collect());
     let ipv6 = machine
         .ranges
         .of(Family::V6)
         .map_or(FROM_POD_WITHOUT_IPV6, |_| FROM_POD_IPV6);
-    table.chain(
+    table.add_chain(
         "from-pod6",
         ipv6.iter().map(|rule| (*rule).to_owned()).collect(),
     );
     // The priority puts `from-pod` before br_netfilter, so that the chain sees packets before the
     // Services' DNAT.
-    table.base_chain("from-pod", "prerouting priority -300", FROM_POD);
-    table.base_chain("to-pod", "postrouting priority -200", TO_POD);
+    table.add_base_chain("from-pod", "prerouting priority -300", FROM_POD);
+    table.add_base_chain("to-pod", "postrouting priority -200", TO_POD);
     table
 }

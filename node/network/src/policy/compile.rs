@@ -28,7 +28,7 @@ use super::matches::{Builder, OverBudget, hash, selector};
 use super::members::{BUDGET, RULE_COST};
 use super::sets::Sets;
 use super::table::Table;
-use super::{Machine, Objects, keys_in};
+use super::{ClusterObjects, LocalNode, keys_in};
 use crate::nftables::syntax::Syntax as _;
 
 /// A rule's only port match is repeated for each peer if it has fewer bytes than this.
@@ -80,7 +80,7 @@ impl Direction {
         // A pod always reaches itself, also through a Service.
         jumps.push(format!("{} {ip} accept", self.peer_field(Family::of(ip))));
         jumps.push("drop".into());
-        table.chain(&self.pod_chain(ip), jumps);
+        table.add_chain(&self.pod_chain(ip), jumps);
     }
 
     fn peer_field(self, family: Family) -> String {
@@ -122,7 +122,7 @@ impl Direction {
 /// `machine`. Also returns the sets that the chains need and that `existing` does not have yet.
 pub(super) fn compile(
     namespace: &str,
-    (objects, machine): (&Objects, &Machine),
+    (objects, machine): (&ClusterObjects, &LocalNode),
     family: Family,
     existing: &Sets,
 ) -> (Compiled, Sets) {
@@ -131,7 +131,7 @@ pub(super) fn compile(
         machine,
         family,
         existing,
-        built: Sets::new(),
+        new_sets: Sets::new(),
         charged_sets: BTreeSet::new(),
         set_cost: 0,
         table: Table::default(),
@@ -192,7 +192,7 @@ pub(super) fn compile(
     for ((direction, ip), jumps) in isolated {
         direction.isolate(&mut compiled.table, ip, jumps);
     }
-    (compiled, builder.built)
+    (compiled, builder.new_sets)
 }
 
 /// Adds the chain that accepts what a policy allows in one direction.
@@ -228,13 +228,13 @@ fn add_policy_chain(
             [only] if only.len() < SHORT_MATCH_BYTES => accept(only),
             several => {
                 let name = format!("{chain}/{index}");
-                (builder.table).chain(&name, several.iter().map(accept).collect());
+                (builder.table).add_chain(&name, several.iter().map(accept).collect());
                 format!("jump {name}")
             }
         };
         body.extend(peer_matches.iter().map(|peer| format!("{peer}{verdict}")));
         body.extend(node_service_matches.iter().map(accept));
     }
-    builder.table.chain(chain, body);
+    builder.table.add_chain(chain, body);
     Ok(())
 }

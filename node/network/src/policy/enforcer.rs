@@ -1,12 +1,12 @@
 //! Keeps the nftables tables that enforce NetworkPolicies in sync with the cluster's policies, pods
-//! and namespaces (`Objects`) and with this node's properties (`Machine`). The tables stay in force
+//! and namespaces (`ClusterObjects`) and with this node's properties (`LocalNode`). The tables stay in force
 //! when the daemon exits.
 
 use std::collections::BTreeSet;
 
 use super::state::State;
 use super::table::removal;
-use super::{Machine, Objects, TABLE};
+use super::{ClusterObjects, LocalNode, TABLE};
 use crate::nftables::syntax::Syntax as _;
 use crate::services::{Firewall, FirewallError, RuleDiff};
 
@@ -31,7 +31,11 @@ impl<F: Firewall> Enforcer<F> {
     /// Updates the tables with one transaction, and returns whether any rule changed. Some changes
     /// may be left for later calls: see [`Self::stale`]. After an error the previous rules are
     /// still in force, and the next call replaces the tables completely.
-    pub fn sync(&mut self, objects: &Objects, machine: &Machine) -> Result<bool, FirewallError> {
+    pub fn sync(
+        &mut self,
+        objects: &ClusterObjects,
+        machine: &LocalNode,
+    ) -> Result<bool, FirewallError> {
         let previous = self.state.take();
         if objects.policies.is_empty() {
             return self.remove();

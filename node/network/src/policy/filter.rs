@@ -17,7 +17,7 @@ use super::compile::{Compiled, Direction, compile};
 use super::members::BUDGET;
 use super::sets::Sets;
 use super::table::{Change, Table};
-use super::{Machine, Objects};
+use super::{ClusterObjects, LocalNode};
 use crate::nftables::syntax::Syntax as _;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Filter {
 
     /// Returns the namespaces whose rules now cost more than `BUDGET`, because the sets of pods
     /// that the rules refer to have grown.
-    pub fn newly_over_budget(&self, objects: &Objects) -> impl Iterator<Item = &String> {
+    pub fn newly_over_budget(&self, objects: &ClusterObjects) -> impl Iterator<Item = &String> {
         let newly_over_budget = self.namespaces.iter().filter(|(_, compiled)| {
             let sets = compiled.sets.iter().filter_map(|name| self.sets.get(name));
             compiled.cost + sets.map(|set| set.cost(objects)).sum::<usize>() > BUDGET
@@ -51,7 +51,7 @@ impl Filter {
 
     /// Removes the chains of deleted pods at once, without waiting for their namespace to be
     /// recompiled, because a new pod may get a deleted pod's IP.
-    pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
+    pub fn forget_pods(&mut self, machine: &LocalNode, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
             let is_deleted = |uid: &String, ip: &mut IpAddr| {
                 let Some((_, Some(pod))) = machine.pods.get(uid) else {
@@ -69,7 +69,12 @@ impl Filter {
     }
 
     /// Recompiles one namespace, and updates the count of namespaces that use each set.
-    pub fn compile(&mut self, namespace: &str, inputs: (&Objects, &Machine), change: &mut Change) {
+    pub fn compile(
+        &mut self,
+        namespace: &str,
+        inputs: (&ClusterObjects, &LocalNode),
+        change: &mut Change,
+    ) {
         let (compiled, new_sets) = compile(namespace, inputs, self.family, &self.sets);
         // Add the new sets, except those that were built for a policy that exceeded the budget.
         for (name, set) in new_sets
@@ -78,7 +83,7 @@ impl Filter {
         {
             change
                 .new
-                .set(&name, &set.element_type(self.family), set.elements());
+                .add_set(&name, &set.element_type(self.family), set.elements());
             self.sets.insert(name, set);
         }
         let old = self.namespaces.remove(namespace).unwrap_or_default();
@@ -102,11 +107,11 @@ impl Filter {
 
     /// Completes a change: removes unused sets and rebuilds `base`. Returns the IPs of the local
     /// pods that are isolated in at least one direction.
-    pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
+    pub fn finish(&mut self, machine: &LocalNode, change: &mut Change) -> BTreeSet<IpAddr> {
         for (name, _) in self.sets.extract_if(.., |_, set| set.users == 0) {
             change.new.sets.remove(&name);
             // Listing the set only in the old version deletes it.
-            change.old.set(&name, "", std::iter::empty());
+            change.old.add_set(&name, "", std::iter::empty());
         }
         let mut base = Table::default();
         let mut isolated = BTreeSet::new();
@@ -138,7 +143,7 @@ impl Filter {
         add_base_chains(&mut base, &isolated, self.family);
         // The rules that allow other nodes' Ingress proxies match the set `nodes`.
         let nodes = machine.nodes.iter().filter(|ip| self.family.has(**ip));
-        base.set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
+        base.add_set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
         change.new.merge(base.clone());
         change.old.merge(std::mem::replace(&mut self.base, base));
         isolated.into_iter().map(|(_, ip)| ip).collect()
@@ -154,7 +159,7 @@ fn add_base_chains(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, 
             .filter(|(isolated_in, _)| *isolated_in == direction);
         let elements = pods.map(|(_, ip)| format!("{ip} : goto {}", direction.pod_chain(*ip)));
         let map = format!("{}-pods", direction.name());
-        table.set(&map, &format!("{} : verdict", family.addr()), elements);
+        table.add_set(&map, &format!("{} : verdict", family.addr()), elements);
     }
     let protocol = family.ip();
     let established = "ct state established,related accept";
@@ -162,15 +167,15 @@ fn add_base_chains(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, 
     // An isolated pod still needs neighbour discovery to find its gateway.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     if family == Family::V4 {
-        table.base_chain("to-node", "input priority -20", &[established, &egress]);
+        table.add_base_chain("to-node", "input priority -20", &[established, &egress]);
     } else {
-        table.base_chain(
+        table.add_base_chain(
             "to-node",
             "input priority -20",
             &[discovery, established, &egress],
         );
     }
-    table.base_chain("from-pod", "forward priority -20", &[established, &egress]);
+    table.add_base_chain("from-pod", "forward priority -20", &[established, &egress]);
     let ingress = format!("{protocol} daddr vmap @ingress-pods");
-    table.base_chain("to-pod", "forward priority -19", &[established, &ingress]);
+    table.add_base_chain("to-pod", "forward priority -19", &[established, &ingress]);
 }

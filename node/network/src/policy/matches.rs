@@ -29,7 +29,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::members::{ELEMENT_COST, Members, RANGE_COST, SET_COST, Selection};
 use super::sets::{NamedSet, Sets};
 use super::table::Table;
-use super::{Machine, Objects, keys_in};
+use super::{ClusterObjects, LocalNode, keys_in};
 use crate::nftables::ranges::Ranges;
 use crate::nftables::syntax::Syntax as _;
 
@@ -41,13 +41,13 @@ pub(super) struct OverBudget;
 /// Compiles the policies of one namespace for one IP family.
 pub(super) struct Builder<'a> {
     /// The cluster's policies, namespaces and pods. A `Peer` is a pod's labels, IPs and ports.
-    pub objects: &'a Objects,
+    pub objects: &'a ClusterObjects,
     /// The properties of this node.
-    pub machine: &'a Machine,
+    pub machine: &'a LocalNode,
     pub family: Family,
-    /// The sets that the table already has. `built` collects the new ones.
+    /// The sets that the table already has. `new_sets` collects the new ones.
     pub existing: &'a Sets,
-    pub built: Sets,
+    pub new_sets: Sets,
     /// The sets that were charged to the namespace's budget, and their total cost.
     pub charged_sets: BTreeSet<String>,
     pub set_cost: usize,
@@ -143,7 +143,7 @@ impl<'a> Builder<'a> {
             let candidates = self.candidates(&members);
             self.check_affordable(namespace_cost + candidates.len() * members.candidate_cost())?;
             let set = NamedSet::new(members, &candidates, self.family);
-            self.built
+            self.new_sets
                 .entry(name.clone())
                 .or_insert(set)
                 .cost(self.objects)

@@ -8,7 +8,7 @@ use caravel_api::selector::Selector;
 use caravel_net::Family;
 use caravel_pod::policy_feed::Peer;
 
-use super::Objects;
+use super::ClusterObjects;
 
 /// The budget of one namespace, per node and IP family. The unit is the time of one label
 /// comparison. `docs/project/pools.md` has the measurements.
@@ -31,7 +31,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub fn covers(&self, objects: &Objects, namespace: &str) -> bool {
+    pub fn covers(&self, objects: &ClusterObjects, namespace: &str) -> bool {
         match &self.namespaces {
             Ok(selector) => objects
                 .namespaces
@@ -53,7 +53,7 @@ pub(super) enum Members {
 
 impl Members {
     /// Whether the pods of the namespace are candidates.
-    pub fn covers(&self, objects: &Objects, namespace: &str) -> bool {
+    pub fn covers(&self, objects: &ClusterObjects, namespace: &str) -> bool {
         match self {
             Self::Selected(selection) => selection.covers(objects, namespace),
             Self::Port { .. } => true,

@@ -2,8 +2,8 @@
 //! the same selector share a set. A pod change updates the sets' elements without recompiling any
 //! policy. This module does no I/O.
 //!
-//! A [`Peer`] has the parts of a pod that a policy can match. [`Objects`] is a snapshot of the
-//! cluster's pods, namespaces and policies. [`Machine`] describes this node and its local pods, for
+//! A [`Peer`] has the parts of a pod that a policy can match. [`ClusterObjects`] is a snapshot of the
+//! cluster's pods, namespaces and policies. [`LocalNode`] describes this node and its local pods, for
 //! which it is more up to date than the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use caravel_pod::policy_feed::Peer;
 
 use super::members::{ELEMENT_COST, Members, SET_COST};
 use super::table::Change;
-use super::{Machine, Objects, differences, keys_in};
+use super::{ClusterObjects, LocalNode, differences, keys_in};
 use crate::nftables::syntax::Syntax as _;
 
 pub(super) type Sets = BTreeMap<String, NamedSet>;
@@ -52,7 +52,7 @@ impl NamedSet {
     /// Returns the estimated work of building the set. Each namespace has a budget for such costs.
     /// Every namespace that uses the set is charged in full, so that no namespace can push another
     /// over its budget.
-    pub fn cost(&self, objects: &Objects) -> usize {
+    pub fn cost(&self, objects: &ClusterObjects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
             + self.elements.len() * ELEMENT_COST
@@ -71,10 +71,10 @@ impl NamedSet {
     }
 }
 
-/// A pod to remove from the sets or to add to them. The `Objects` supply the labels of the pod's
+/// A pod to remove from the sets or to add to them. The `ClusterObjects` supply the labels of the pod's
 /// namespace: the old snapshot for a removal, and the new snapshot for an addition. The number is
 /// [`REMOVE`] or [`ADD`].
-pub(super) type PodDelta<'a> = (&'a Peer, &'a Objects, isize);
+pub(super) type PodDelta<'a> = (&'a Peer, &'a ClusterObjects, isize);
 
 const REMOVE: isize = -1;
 const ADD: isize = 1;
@@ -83,8 +83,8 @@ const ADD: isize = 1;
 /// version is removed, and its new one is added. All pods of a relabelled namespace count as
 /// changed. The work is proportional to the changes.
 pub(super) fn pod_deltas<'a>(
-    old: (&'a Objects, &'a Machine),
-    new: (&'a Objects, &'a Machine),
+    old: (&'a ClusterObjects, &'a LocalNode),
+    new: (&'a ClusterObjects, &'a LocalNode),
 ) -> Vec<PodDelta<'a>> {
     let (old_objects, old_machine) = old;
     let (new_objects, new_machine) = new;
@@ -154,8 +154,8 @@ pub(super) fn update(
         }
         if !deleted.is_empty() || !added.is_empty() {
             let element_type = set.element_type(family);
-            change.old.set(name, &element_type, deleted.into_iter());
-            change.new.set(name, &element_type, added.into_iter());
+            change.old.add_set(name, &element_type, deleted.into_iter());
+            change.new.add_set(name, &element_type, added.into_iter());
         }
     }
 }

@@ -13,14 +13,14 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::filter::Filter;
 use super::table::{Change, Table};
-use super::{Machine, Objects, bridge, differences, keys_in, sets};
+use super::{ClusterObjects, LocalNode, bridge, differences, keys_in, sets};
 use crate::nftables::syntax::Syntax as _;
 
 pub(super) struct State {
     /// The cluster's policies, pods and namespaces.
-    objects: Objects,
+    objects: ClusterObjects,
     /// This node's addresses and local pods.
-    pub machine: Machine,
+    pub machine: LocalNode,
     /// The compiled table of each IP family.
     pub filters: Vec<Filter>,
     /// The table for the pods' bridge, which keeps pods from bypassing `filters`.
@@ -41,7 +41,7 @@ fn namespace_of(key: &str) -> &str {
 
 impl State {
     /// Compiles everything. Also returns the script that replaces whatever the kernel has.
-    pub fn new(objects: &Objects, machine: &Machine) -> (Self, String) {
+    pub fn new(objects: &ClusterObjects, machine: &LocalNode) -> (Self, String) {
         let mut state = Self {
             objects: objects.clone(),
             machine: machine.clone(),
@@ -64,7 +64,7 @@ impl State {
 
     /// Moves to the new `objects` and `machine`, and returns the script of one transaction.
     /// `machine` must have the same pod CIDRs (`ranges`) as before.
-    pub fn advance(&mut self, objects: &Objects, machine: &Machine) -> String {
+    pub fn advance(&mut self, objects: &ClusterObjects, machine: &LocalNode) -> String {
         let old_objects = std::mem::replace(&mut self.objects, objects.clone());
         let old_machine = std::mem::replace(&mut self.machine, machine.clone());
         let pod_deltas = sets::pod_deltas((&old_objects, &old_machine), (objects, machine));
@@ -90,7 +90,11 @@ impl State {
     }
 
     /// Returns the namespaces whose rules are affected by the changes since the given old state.
-    fn changed_namespaces(&self, old_objects: &Objects, old_machine: &Machine) -> BTreeSet<String> {
+    fn changed_namespaces(
+        &self,
+        old_objects: &ClusterObjects,
+        old_machine: &LocalNode,
+    ) -> BTreeSet<String> {
         let Self {
             objects, machine, ..
         } = self;

@@ -48,7 +48,12 @@ impl Table {
         }
     }
 
-    pub fn set(&mut self, name: &str, element_type: &str, elements: impl Iterator<Item = String>) {
+    pub fn add_set(
+        &mut self,
+        name: &str,
+        element_type: &str,
+        elements: impl Iterator<Item = String>,
+    ) {
         let (element_type, elements) = (element_type.to_owned(), elements.collect());
         self.sets.insert(
             name.to_owned(),
@@ -59,11 +64,11 @@ impl Table {
         );
     }
 
-    pub fn chain(&mut self, name: &str, rules: Vec<String>) {
+    pub fn add_chain(&mut self, name: &str, rules: Vec<String>) {
         (self.chains).insert(name.to_owned(), Chain { hook: None, rules });
     }
 
-    pub fn base_chain(&mut self, name: &str, hook: &'static str, rules: &[&str]) {
+    pub fn add_base_chain(&mut self, name: &str, hook: &'static str, rules: &[&str]) {
         let rules = rules.iter().map(|rule| (*rule).to_owned()).collect();
         let hook = Some(hook);
         self.chains.insert(name.to_owned(), Chain { hook, rules });

@@ -1,5 +1,5 @@
 //! Tests the nftables rules that NetworkPolicies compile to. `tests/e2e` sends real packets through
-//! these rules. The compiler's inputs are the API `Objects`, and the `Machine`: this node's own
+//! these rules. The compiler's inputs are the API `ClusterObjects`, and the `LocalNode`: this node's own
 //! addresses and local pods.
 //!
 //! Each namespace has a *budget*, a limit on the cost of its rules. A changed namespace is *stale*
@@ -22,7 +22,7 @@ thread_local! {
     pub(super) static POLICIES_VISITED: Cell<usize> = const { Cell::new(0) };
 }
 
-fn compile(objects: &Objects, machine: &Machine) -> State {
+fn compile(objects: &ClusterObjects, machine: &LocalNode) -> State {
     State::new(objects, machine).0
 }
 
@@ -35,12 +35,12 @@ fn full_table(state: &State) -> table::Table {
         table.merge(compiled.table.clone());
     }
     for (name, set) in &filter.sets {
-        table.set(name, "", set.elements());
+        table.add_set(name, "", set.elements());
     }
     table
 }
 
-fn add_local(machine: &mut Machine, uid: &str, pod: Peer) {
+fn add_local(machine: &mut LocalNode, uid: &str, pod: Peer) {
     machine
         .pods
         .insert(uid.into(), (pod.ips().collect(), Some(pod)));
@@ -55,8 +55,8 @@ fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
 /// Builds the local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for
 /// all pods of `a`. `a/stale` is an outdated API object with the IP of the local `b/db`, and must
 /// be ignored.
-fn cluster(spec: Value) -> (Objects, Machine) {
-    let mut objects = Objects::default();
+fn cluster(spec: Value) -> (ClusterObjects, LocalNode) {
+    let mut objects = ClusterObjects::default();
     let policy = serde_json::from_value(json!({"spec": spec})).unwrap();
     objects.policies.insert("a/p".into(), Arc::new(policy));
     for name in ["a", "b", "kube-system"] {
@@ -71,7 +71,7 @@ fn cluster(spec: Value) -> (Objects, Machine) {
         objects.pods.insert(key.into(), Arc::new(pod));
     }
     let local = [pod("a", "db", "10.42.0.2"), pod("b", "db", "10.42.0.3")];
-    let machine = Machine {
+    let machine = LocalNode {
         ranges: "10.42.0.0/24".parse().unwrap(),
         is_builtin: true,
         pods: (local.map(|pod| (pod.namespace.clone(), (vec![pod.ip], Some(pod))))).into(),
@@ -271,7 +271,7 @@ fn random_egress_spec(app: &str, draw: &mut impl FnMut(usize) -> usize) -> Value
 /// Removes the local pod that has a random IP. Usually a new pod takes the IP, and sometimes the
 /// node does not know the new pod's labels.
 fn replace_local_pod(
-    machine: &mut Machine,
+    machine: &mut LocalNode,
     namespace: &str,
     app: &str,
     draw: &mut impl FnMut(usize) -> usize,
@@ -293,8 +293,8 @@ fn replace_local_pod(
 
 /// Makes one random change to a policy, a namespace or a pod.
 fn make_random_change(
-    objects: &mut Objects,
-    machine: &mut Machine,
+    objects: &mut ClusterObjects,
+    machine: &mut LocalNode,
     draw: &mut impl FnMut(usize) -> usize,
 ) {
     let namespace = ["a", "b", "c", "a-b", "kube-system"][draw(5)];

@@ -14,7 +14,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::catalog::{Inputs, Key, namespace};
 use super::endpoints::is_ready;
-use super::machine::Machine;
+use super::machine::NodeProperties;
 use super::rules::sources;
 use super::{frontends, reserved};
 
@@ -44,7 +44,11 @@ pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
 }
 
 /// Returns the limit on the endpoints per port, if the Service has more ready endpoints than that.
-pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family) -> Option<usize> {
+pub(super) fn exceeded_limit(
+    inputs: &Inputs,
+    machine: &NodeProperties,
+    family: Family,
+) -> Option<usize> {
     let service = inputs.service.as_deref()?;
     let addresses = frontends::addresses(service, machine, family).len();
     let limit = max_endpoints_per_port(Port::of_service(service).count(), addresses);
@@ -59,7 +63,7 @@ pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family)
 ///
 /// For example, a Service with only a cluster IP, one port and 16 endpoints needs no chain, and
 /// costs 21: 2 for the IP, 1 for the port, 16 for the endpoints' elements, and 2 for reading them.
-pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize {
+pub(super) fn cost(inputs: &Inputs, machine: &NodeProperties, family: Family) -> usize {
     let Some(service) = inputs.service.as_deref() else {
         return 0;
     };
@@ -159,7 +163,7 @@ impl Ledger {
     pub fn update<'a>(
         &mut self,
         changed: impl Iterator<Item = (&'a Key, &'a Inputs)>,
-        machine: &Machine,
+        machine: &NodeProperties,
         family: Family,
     ) -> BTreeSet<Key> {
         // Replace the cost of each changed Service. A deleted Service has none.

@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::ServiceSpec;
 
 use super::catalog::{Inputs, namespace};
 use super::endpoints::{Endpoint, by_port, choose, limit_per_node, serving};
-use super::machine::Machine;
+use super::machine::NodeProperties;
 use super::rules::picker::Picker;
 use super::rules::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
 use super::rules::{affinity, sources};
@@ -67,7 +67,7 @@ struct Builder<'a> {
 pub(super) fn compile(
     service_key: &str,
     inputs: &Inputs,
-    machine: &Machine,
+    machine: &NodeProperties,
     family: Family,
     owns: impl Fn(IpAddr, Port) -> bool,
 ) -> RuleSet {
@@ -216,7 +216,7 @@ impl Builder<'_> {
         }
         let count = chosen.len();
         let picker = Picker {
-            by_port: is_node_port,
+            is_node_port,
             local,
             count,
         };

@@ -7,7 +7,7 @@
 //! 3. `choose` applies the traffic policy and `trafficDistribution`.
 //! 4. `limit_per_node` caps the number of endpoints.
 //!
-//! [`Machine`] describes this node. A node's *bridge address* is its own address on the bridge of
+//! [`NodeProperties`] describes this node. A node's *bridge address* is its own address on the bridge of
 //! its pods.
 
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ use caravel_net::Family;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 use k8s_openapi::api::discovery::v1::{self, EndpointSlice};
 
-use super::machine::Machine;
+use super::machine::NodeProperties;
 
 /// One endpoint of a service port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +82,7 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
 /// unreachable. If all endpoints are on unreachable nodes, they are all used.
 pub(crate) fn serving(
     slices: &[(&EndpointSlice, u16)],
-    machine: &Machine,
+    machine: &NodeProperties,
     family: Family,
 ) -> [Vec<Endpoint>; 2] {
     let mut usable = Vec::new();
@@ -121,7 +121,7 @@ pub(crate) fn serving(
 fn destination_ip(
     endpoint: &v1::Endpoint,
     port: u16,
-    machine: &Machine,
+    machine: &NodeProperties,
     family: Family,
 ) -> Option<IpAddr> {
     let listed_ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;

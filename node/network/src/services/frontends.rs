@@ -1,5 +1,5 @@
 //! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. This module
-//! does no I/O. A [`Machine`] describes this node, and an address's [`Role`] says why the Service
+//! does no I/O. A [`NodeProperties`] describes this node, and an address's [`Role`] says why the Service
 //! has the address.
 //!
 //! A load balancer has one of two modes. With `Mode::Pool`, its address comes from a pool, and
@@ -14,7 +14,7 @@ use caravel_net::balancer::{self, Mode};
 use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 
-use super::machine::Machine;
+use super::machine::NodeProperties;
 use super::reserved;
 use super::rules::ruleset::Role;
 
@@ -30,7 +30,7 @@ const MAX_DESTINATIONS: usize = 20_000;
 /// addresses, which are addresses of this machine that its Node does not list.
 pub(super) fn addresses(
     service: &Service,
-    machine: &Machine,
+    machine: &NodeProperties,
     family: Family,
 ) -> BTreeMap<IpAddr, Role> {
     let spec = (service.spec.as_ref()).filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
@@ -76,7 +76,7 @@ struct BalancerAddresses {
     unlisted: Vec<IpAddr>,
 }
 
-fn balancer_addresses(service: &Service, machine: &Machine) -> BalancerAddresses {
+fn balancer_addresses(service: &Service, machine: &NodeProperties) -> BalancerAddresses {
     let status_ips: Vec<IpAddr> = balancer::addresses(service).collect();
     if Mode::of(service) != Some(Mode::Nodes) {
         return BalancerAddresses {
@@ -87,7 +87,7 @@ fn balancer_addresses(service: &Service, machine: &Machine) -> BalancerAddresses
     // Only a node itself knows which of its ports are free, so each node makes rules only for its
     // own addresses.
     let is_in_status = machine.addresses.iter().any(|ip| status_ips.contains(ip));
-    let mut granted = balancer::granted_ports(service);
+    let mut granted = balancer::exclusive_ports(service);
     granted.extend(ingress_proxy_ports(service));
     let has_all_ports = Port::of_service(service)
         .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
@@ -104,14 +104,14 @@ fn balancer_addresses(service: &Service, machine: &Machine) -> BalancerAddresses
 /// message of its load balancer condition. The Service reserves these ports, but gets no DNAT rules
 /// for them, so connections reach the node's Ingress proxy directly.
 pub(super) fn ingress_proxy_ports(service: &Service) -> BTreeSet<Port> {
-    &balancer::shared_ports(service) - &balancer::granted_ports(service)
+    &balancer::shared_ports(service) - &balancer::exclusive_ports(service)
 }
 
 /// Returns each address and port that the Service asks for, even ports that are reserved for
 /// something else. A node port has the unspecified address.
 pub(super) fn destinations(
     service: &Service,
-    machine: &Machine,
+    machine: &NodeProperties,
     family: Family,
 ) -> Vec<((IpAddr, Port), Role)> {
     let mut all = Vec::new();
@@ -127,7 +127,7 @@ pub(super) fn destinations(
 
 /// Returns the machine's private addresses that its Node does not list, and on which all ports of a
 /// load balancer are free. A load balancer that requests a specific address gets none.
-fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
+fn unlisted_addresses(service: &Service, machine: &NodeProperties) -> Vec<IpAddr> {
     let mut annotations = service.metadata.annotations.iter().flatten();
     // Matches annotations such as `metallb.io/loadBalancerIPs`, whatever their prefix and spelling.
     let names_address = |key: &str| {

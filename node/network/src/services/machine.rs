@@ -12,7 +12,7 @@ use k8s_openapi::api::discovery::v1::Endpoint;
 use crate::peers::encryption::BridgeAddresses;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Machine {
+pub struct NodeProperties {
     /// This node's name, which identifies local endpoints.
     pub node: String,
     /// The node's zone, for `trafficDistribution`.
@@ -88,7 +88,7 @@ pub struct DnsPorts {
     pub metrics: u16,
 }
 
-impl Machine {
+impl NodeProperties {
     pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses
             .iter()

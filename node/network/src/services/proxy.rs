@@ -6,7 +6,7 @@ use super::dataplane::diff::{RuleDiff, diff};
 use super::rules::base::base;
 use super::table::{Problem, Table};
 use super::turns::Turns;
-use super::{Catalog, Firewall, FirewallError, HostPort, Machine, UdpRoutes};
+use super::{Catalog, Firewall, FirewallError, HostPort, NodeProperties, UdpRoutes};
 use crate::nftables::syntax::{Syntax as _, removal};
 
 pub struct ServiceProxy<F> {
@@ -39,7 +39,7 @@ impl<F: Firewall> ServiceProxy<F> {
     /// [`Self::has_backlog`].
     pub fn sync(
         &mut self,
-        machine: &Machine,
+        machine: &NodeProperties,
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
         let mut old_tables = std::mem::take(&mut self.tables);
@@ -115,7 +115,7 @@ impl<F: Firewall> ServiceProxy<F> {
     }
 
     /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.
-    pub fn check(&mut self, cluster: caravel_net::Cidrs) -> Result<bool, FirewallError> {
+    pub fn tables_exist(&mut self, cluster: caravel_net::Cidrs) -> Result<bool, FirewallError> {
         for family in cluster.families() {
             if !self.firewall.has_table(family)? {
                 self.invalidate();

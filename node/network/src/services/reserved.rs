@@ -1,5 +1,5 @@
 //! The addresses and ports that no Service may take, whether as a node port, an external IP or a
-//! load balancer (ADR 42). This module does no I/O. A `Machine` describes this node and the
+//! load balancer (ADR 42). This module does no I/O. A `NodeProperties` describes this node and the
 //! cluster's address ranges.
 
 use std::net::IpAddr;
@@ -8,13 +8,13 @@ use caravel_net::Port;
 use caravel_net::external::Record;
 use k8s_openapi::api::core::v1::Service;
 
-use super::machine::Machine;
+use super::machine::NodeProperties;
 use super::rules::ruleset::Role;
 
 /// Whether an address is reserved, so that no Service gets rules for it. `role` says how the
 /// Service uses the address, for example as an external IP. It must not be `Role::Cluster`, the
 /// cluster IP.
-pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
+pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &NodeProperties) -> bool {
     // An external IP that is another machine's address gets rules only on that machine, because no
     // other machine knows which of its ports are free.
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
@@ -35,7 +35,7 @@ pub(super) fn user_of(
     (ip, port): (IpAddr, Port),
     role: Role,
     (service, record): (&Service, &Record),
-    machine: &Machine,
+    machine: &NodeProperties,
 ) -> Option<&'static str> {
     if role == Role::Cluster {
         return None;

@@ -4,7 +4,7 @@
 //! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
 //! objects. The `Catalog` has each Service's `Inputs`, which are the Service and its
 //! EndpointSlices: the current ones in `all`, and the previous ones of changed Services in
-//! `before`. `Machine` has the properties of this node that the rules depend on.
+//! `before`. `NodeProperties` has the properties of this node that the rules depend on.
 //!
 //! A Service lacks all rules if it is *refused*, because the rules of its namespace's Services
 //! would cost too much.
@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::Service;
 use super::budget::{Ledger, exceeded_limit};
 use super::catalog::{Catalog, Inputs, Key};
 use super::compile::compile;
-use super::machine::Machine;
+use super::machine::NodeProperties;
 use super::rules::affinity;
 use super::rules::host_ports::{self, HostPort};
 use super::rules::ruleset::{Role, RuleSet, Shared};
@@ -48,7 +48,7 @@ pub struct Problem {
 
 pub(super) struct Table {
     pub family: Family,
-    machine: Machine,
+    machine: NodeProperties,
     host_ports: Vec<HostPort>,
     claims: BTreeSet<Claim>,
     /// The number of users of each chain, map or element that Services share.
@@ -64,7 +64,7 @@ pub(super) struct Table {
 
 impl Table {
     /// Returns a table that has only the permanent rules, which exist regardless of any Service.
-    pub fn new(family: Family, machine: &Machine) -> Self {
+    pub fn new(family: Family, machine: &NodeProperties) -> Self {
         Self {
             family,
             machine: machine.clone(),
@@ -79,7 +79,7 @@ impl Table {
     }
 
     /// Whether the permanent rules are the same on `machine`, so that the table can be kept.
-    pub fn can_be_kept(&self, machine: &Machine) -> bool {
+    pub fn can_be_kept(&self, machine: &NodeProperties) -> bool {
         super::rules::base::base(&self.machine, self.family)
             == super::rules::base::base(machine, self.family)
     }
@@ -97,7 +97,7 @@ impl Table {
     pub fn advance(
         &mut self,
         catalog: &Catalog,
-        machine: &Machine,
+        machine: &NodeProperties,
         host_ports: &[HostPort],
     ) -> (RuleSet, RuleSet) {
         let was_empty = !self.has_advanced;
@@ -227,7 +227,12 @@ impl Table {
     }
 
     /// Reports a Service that has just exceeded the limit on endpoints.
-    fn too_many_endpoints(&self, old: &Inputs, new: &Inputs, machine: &Machine) -> Option<Problem> {
+    fn too_many_endpoints(
+        &self,
+        old: &Inputs,
+        new: &Inputs,
+        machine: &NodeProperties,
+    ) -> Option<Problem> {
         let limit = exceeded_limit(new, machine, self.family)?;
         let was_exceeded = exceeded_limit(old, &self.machine, self.family).is_some();
         if was_exceeded {
@@ -243,13 +248,18 @@ impl Table {
     }
 
     /// Returns the Services whose rules may differ because `machine` has changed.
-    fn affected_services(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
+    fn affected_services(
+        &self,
+        catalog: &Catalog,
+        machine: &NodeProperties,
+        was_empty: bool,
+    ) -> Vec<Key> {
         let old = &self.machine;
         // Three fields affect only some Services. `occupied` affects the Services that have
         // addresses besides their cluster IPs. `bridge_addresses` and `unreachable_nodes` affect
         // the Services that have an endpoint on one of the changed nodes. Any other field affects
         // all Services.
-        let with_old_selective_fields = Machine {
+        let with_old_selective_fields = NodeProperties {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
             unreachable_nodes: old.unreachable_nodes.clone(),
@@ -279,7 +289,7 @@ impl Table {
         &self,
         key: &Key,
         inputs: &Inputs,
-        machine: &Machine,
+        machine: &NodeProperties,
     ) -> (Vec<Claim>, Option<String>) {
         let (mut claims, mut conflict) = (Vec::new(), None);
         let Some(service) = &inputs.service else {

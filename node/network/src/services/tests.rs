@@ -11,12 +11,12 @@ use caravel_net::Port;
 use serde_json::{Value, json};
 
 use super::dataplane::fake::FakeFirewall;
-use super::{DnsPorts, Firewall, HostPort, Machine, Nft, Occupied, ServiceProxy};
+use super::{DnsPorts, Firewall, HostPort, Nft, NodeProperties, Occupied, ServiceProxy};
 
 mod limits;
 
-pub(super) fn machine() -> Machine {
-    Machine {
+pub(super) fn machine() -> NodeProperties {
+    NodeProperties {
         node: "one".into(),
         masquerades_pods: true,
         proxies_services: true,
@@ -175,7 +175,7 @@ fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, &[service("a", json!({})), endpoints], &[]);
         let bridges = serde_json::from_value(json!({node: {"192.0.2.2": "10.42.2.1"}})).unwrap();
-        let with_bridges = Machine {
+        let with_bridges = NodeProperties {
             bridge_addresses: Arc::new(bridges),
             ..machine()
         };
@@ -192,7 +192,7 @@ fn without_built_in_dns_the_dns_ip_is_an_ordinary_service_and_not_a_virtual_ip()
     let dns = service("a", json!({"clusterIP": "10.43.0.10"}));
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     sync(&mut proxy, &[dns, slice("a", &["10.42.2.2"])], &[]);
-    let without_dns = Machine {
+    let without_dns = NodeProperties {
         serves_dns: false,
         ..machine()
     };
@@ -220,7 +220,7 @@ fn endpoints_on_an_unreachable_node_are_used_only_if_there_are_no_others() {
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, &objects(listed), &[]);
         let before = proxy.firewall.clone();
-        let cut_off = Machine {
+        let cut_off = NodeProperties {
             unreachable_nodes: Arc::new(["two".to_owned()].into()),
             ..machine()
         };
@@ -239,7 +239,7 @@ fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
     let endpoints = slice("a", &["10.42.1.2", "10.42.2.2"]);
     sync(&mut proxy, &[sticky, endpoints], &[]);
     let before = proxy.firewall.clone();
-    let cut_off = Machine {
+    let cut_off = NodeProperties {
         unreachable_nodes: Arc::new(["two".to_owned()].into()),
         ..machine()
     };
@@ -421,15 +421,14 @@ fn the_kernel_accepts_each_case_after_the_one_before() {
     let in_namespace = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         let mut proxy = ServiceProxy::new(Nft);
-        // `check` returns whether the tables exist.
-        assert!(!proxy.check(machine().cluster_cidr).unwrap());
+        assert!(!proxy.tables_exist(machine().cluster_cidr).unwrap());
         // The number of host ports varies from 0 to 2. A repeated sync must change nothing.
         for (index, (_, objects, _)) in cases().iter().enumerate() {
             let ports = &host_ports()[..index % 3];
             sync(&mut proxy, objects, ports);
             assert!(!sync(&mut proxy, objects, ports));
         }
-        assert!(proxy.check(machine().cluster_cidr).unwrap());
+        assert!(proxy.tables_exist(machine().cluster_cidr).unwrap());
     });
     in_namespace.join().unwrap();
 }
@@ -523,7 +522,7 @@ fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
     assert!(sync(&mut proxy, &objects, &[]));
     // Empty the firewall, as if another program had flushed the ruleset.
     let before = std::mem::take(&mut proxy.firewall);
-    assert!(!proxy.check(machine().cluster_cidr).unwrap());
+    assert!(!proxy.tables_exist(machine().cluster_cidr).unwrap());
     assert!(sync(&mut proxy, &objects, &[]));
     assert_eq!(proxy.firewall, before);
     // Only 10.42.1.2 counts, and only once. The others are terminating, remote or without ports.

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use super::budget::cost;
 use super::catalog::{Catalog, Key, namespace};
-use super::machine::Machine;
+use super::machine::NodeProperties;
 
 /// The cost limit of one turn, in elements of nftables maps. The Service that crosses the limit is
 /// still included in the turn.
@@ -37,7 +37,7 @@ pub(super) struct Turns {
 impl Turns {
     /// Returns the changed Services that must wait for a later transaction, in queue order.
     /// `catalog.queue` lists the changed Services, and `machine` has this node's network settings.
-    pub fn postponed(&mut self, catalog: &Catalog, machine: &Machine) -> Vec<Key> {
+    pub fn postponed(&mut self, catalog: &Catalog, machine: &NodeProperties) -> Vec<Key> {
         // The cost of each namespace's changes. Counting stops once it is over the limit.
         let mut costs = BTreeMap::<&str, usize>::new();
         // Each Service in the queue, and whether it would be included in its namespace's turn.
@@ -84,7 +84,7 @@ impl Turns {
 }
 
 /// The cost of changing one Service: the map elements of its old and of its current version.
-fn change_cost(key: &Key, catalog: &Catalog, machine: &Machine) -> usize {
+fn change_cost(key: &Key, catalog: &Catalog, machine: &NodeProperties) -> usize {
     let (old, current) = (catalog.before.get(key), catalog.all.get(key));
     let mut total = 0;
     for service in old.into_iter().chain(current) {

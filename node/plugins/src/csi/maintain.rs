@@ -12,7 +12,7 @@ use caravel_kubelet::csi::{Feature, Location, Publish, Stats, Unit};
 use caravel_node_state::events::Kind;
 use caravel_node_state::pods::VolumeUsage;
 use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
-use caravel_volumes::Objects;
+use caravel_volumes::FetchedObjects;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
@@ -93,9 +93,9 @@ async fn reconcile(
     }
     // Fetch only this volume's claim, and not those of the pod's other volumes.
     let reduced_pod = with_only_volumes(pod, &volume_use.names);
-    let objects = Objects {
+    let objects = FetchedObjects {
         claims: claims::of_pod(&csi.api, &reduced_pod).await?,
-        ..Objects::default()
+        ..FetchedObjects::default()
     };
     let is_this_volume = |name: &str| volume_use.names.iter().any(|own| own == name);
     for volume in volume::of_pod(pod, &objects, is_this_volume)? {

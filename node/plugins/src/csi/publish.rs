@@ -11,7 +11,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::{Publish, Stage};
 use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
-use caravel_volumes::{KernelMounter, Mounter as _, Objects};
+use caravel_volumes::{FetchedObjects, KernelMounter, Mounter as _};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
@@ -28,7 +28,7 @@ impl Csi {
     pub async fn publish(
         &self,
         pod: &Pod,
-        objects: &Objects,
+        objects: &FetchedObjects,
     ) -> Result<BTreeMap<String, PathBuf>, CsiError> {
         let uid = pod.metadata.uid();
         // Start with the volumes that are already set up.
@@ -84,7 +84,8 @@ fn is_usable(csi: &Csi, target: &Path, volume_use: &VolumeUse) -> bool {
 
 /// Whether anything is mounted at or below `path`. Returns true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
-    !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|mounts| mounts.is_empty())
+    !caravel_host::blocking(|| KernelMounter.mount_points_below(path))
+        .is_ok_and(|mounts| mounts.is_empty())
 }
 
 /// Attaches, stages and publishes one volume. An error names the step that failed, in the kubelet's

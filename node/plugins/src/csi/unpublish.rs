@@ -176,7 +176,9 @@ fn transfer_staging_path(csi: &Csi, own: (&str, &Path), volume_use: &VolumeUse) 
 /// directory `staging`, which volumes share.
 pub(super) async fn remove(path: PathBuf) -> Result<(), CsiError> {
     spawn_blocking(move || {
-        let mounts = KernelMounter.below(&path).map_err(CsiError::Unmount)?;
+        let mounts = KernelMounter
+            .mount_points_below(&path)
+            .map_err(CsiError::Unmount)?;
         if let Some(left) = mounts.first() {
             return Err(CsiError::StillMounted(left.clone()));
         }

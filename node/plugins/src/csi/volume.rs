@@ -7,7 +7,7 @@ use caravel_api::csi::{digest, inline_handle};
 use caravel_api::storage::claim_of;
 use caravel_kubelet::csi::access::{Kind, Mount, Sharing};
 use caravel_kubelet::csi::{Access, Empty, Feature, Mode};
-use caravel_volumes::{Claimed, Objects, VolumeError};
+use caravel_volumes::{Claimed, FetchedObjects, VolumeError};
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod, SecretReference};
 
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
@@ -31,7 +31,7 @@ pub(super) struct Volume {
 /// holds the pod's claims and their PersistentVolumes.
 pub(super) fn of_pod(
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     wanted: impl Fn(&str) -> bool,
 ) -> Result<Vec<Volume>, VolumeError> {
     let mut found: Vec<Volume> = Vec::new();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::device_plugin::{Choice, Choices, Selection, Selections};
-use caravel_pod::resources::limited;
+use caravel_pod::resources::parse_limits;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::edits::Edits;
@@ -27,7 +27,7 @@ impl Devices {
     /// the devices until its pod terminates.
     pub async fn allocate(&self, pod: &Pod, container: &Container) -> Result<Edits, DeviceError> {
         let mut edits = Edits::default();
-        for (resource, amount) in limited(container.resources.as_ref()) {
+        for (resource, amount) in parse_limits(container.resources.as_ref()) {
             let count = usize::try_from(amount.value()).unwrap_or(0);
             let has_plugin = self.state.lock().resources.contains(&resource);
             // Skip a resource that has no device plugin, or that a DRA claim provides.

@@ -20,7 +20,7 @@ use crate::container::security::seccomp;
 use crate::container::security::user::Identity;
 use crate::host::machine::{DeviceNode, Machine};
 use crate::spec::{ContainerSpec, PidMode, Propagation, Resources, Seccomp};
-use crate::state::{Sandbox, Users};
+use crate::state::{Sandbox, UserNamespace};
 
 mod hooks;
 mod mounts;
@@ -235,7 +235,7 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
         let ids = LinuxIdMappingBuilder::default()
             .container_id(0u32)
             .host_id(users.first);
-        let ids = vec![ids.size(Users::COUNT).build()?];
+        let ids = vec![ids.size(UserNamespace::COUNT).build()?];
         linux.set_uid_mappings(Some(ids.clone()));
         linux.set_gid_mappings(Some(ids));
     }

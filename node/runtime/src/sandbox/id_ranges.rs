@@ -10,7 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::state::Users;
+use crate::state::UserNamespace;
 
 /// The default range is above the IDs that `useradd` and systemd assign. It is below 2^31, because
 /// some programs fail with higher IDs.
@@ -24,7 +24,7 @@ fn directory(sandbox: &Path) -> PathBuf {
         .with_file_name("id-ranges")
 }
 
-/// Reserves a free range of `Users::COUNT` (65536) IDs, and returns its first ID. The range is a
+/// Reserves a free range of `UserNamespace::COUNT` (65536) IDs, and returns its first ID. The range is a
 /// part of the subordinate IDs of the user `kubelet` if it has any, and otherwise of `DEFAULT`.
 pub fn reserve(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     let read = |path| kubelet_range(&fs::read_to_string(path).unwrap_or_default());
@@ -39,7 +39,7 @@ pub fn reserve(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     };
     let directory = directory(sandbox);
     fs::create_dir_all(&directory)?;
-    for first in ids.step_by(Users::COUNT as usize) {
+    for first in ids.step_by(UserNamespace::COUNT as usize) {
         match std::os::unix::fs::symlink(pod_uid, directory.join(first.to_string())) {
             Ok(()) => return Ok(first),
             // Another pod has this range.
@@ -79,12 +79,12 @@ fn kubelet_range(text: &str) -> Result<Option<Range<u32>>, ()> {
     }
 }
 
-/// Parses `START:LENGTH`. Both numbers must be positive multiples of `Users::COUNT`.
+/// Parses `START:LENGTH`. Both numbers must be positive multiples of `UserNamespace::COUNT`.
 fn parse_range(text: &str) -> Option<Range<u32>> {
     let (start_text, length_text) = text.split_once(':')?;
     let start: u32 = start_text.parse().ok()?;
     let length: u32 = length_text.parse().ok()?;
-    let is_valid = |number: u32| number > 0 && number.is_multiple_of(Users::COUNT);
+    let is_valid = |number: u32| number > 0 && number.is_multiple_of(UserNamespace::COUNT);
     if !is_valid(start) || !is_valid(length) {
         return None;
     }
@@ -121,9 +121,15 @@ mod tests {
         let run = tempfile::tempdir().unwrap();
         let sandbox = run.path().join("sandboxes/any");
         let first = reserve(&sandbox, "a").unwrap();
-        assert_eq!(reserve(&sandbox, "b").unwrap(), first + Users::COUNT);
+        assert_eq!(
+            reserve(&sandbox, "b").unwrap(),
+            first + UserNamespace::COUNT
+        );
         release(&sandbox, "a").unwrap();
         assert_eq!(reserve(&sandbox, "c").unwrap(), first);
-        assert_eq!(reserve(&sandbox, "d").unwrap(), first + 2 * Users::COUNT);
+        assert_eq!(
+            reserve(&sandbox, "d").unwrap(),
+            first + 2 * UserNamespace::COUNT
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Creates a pod's user namespace, and the other namespaces that this user namespace must own.
 //!
 //! A multi-threaded process cannot enter a user namespace, so a short-lived child process creates
-//! all the namespaces. [`Users`] describes the resulting user namespace.
+//! all the namespaces. [`UserNamespace`] describes the resulting user namespace.
 #![allow(unsafe_code)]
 
 use std::fs::{self, File};
@@ -14,11 +14,11 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{ForkResult, Pid, fork};
 
-use crate::state::Users;
+use crate::state::UserNamespace;
 
 /// Moves this thread into new namespaces of the `owned` kinds, and bind-mounts the user namespace
 /// that owns them at `target`. `first` is the host ID of the pod's root user.
-pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> {
+pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<UserNamespace> {
     let (mut ours, theirs) = UnixStream::pair()?;
     // SAFETY: the child makes only system calls, and ends without running a destructor.
     let child = match unsafe { fork() }? {
@@ -46,7 +46,10 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
     // Write the ID maps before the other namespaces are created. A namespace's files in /proc and
     // /sys are owned by the host user to whom root is mapped at that time.
     for map in ["uid_map", "gid_map"] {
-        fs::write(proc.join(map), format!("0 {first} {}", Users::COUNT))?;
+        fs::write(
+            proc.join(map),
+            format!("0 {first} {}", UserNamespace::COUNT),
+        )?;
     }
     next_step()?;
     for (name, kind) in [
@@ -61,7 +64,7 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
     // The bind mount keeps the user namespace alive after the child has exited.
     super::persist_namespace(&proc.join("ns/user"), target)?;
     let namespace = target.to_owned();
-    Ok(Users { namespace, first })
+    Ok(UserNamespace { namespace, first })
 }
 
 /// The child that creates the namespaces. Dropping the guard kills the child.
@@ -97,7 +100,7 @@ fn run_child(socket: i32, steps: [CloneFlags; 2]) -> ! {
 
 /// Runs `work` with the pod's root as this thread's effective user. Since Linux 6.9, no other user
 /// may write the sysctls of the pod's IPC namespace.
-pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
+pub fn as_root_of<T>(users: &UserNamespace, work: impl FnOnce() -> T) -> T {
     // The real and the saved user ID stay as they are.
     const KEEP: u32 = u32::MAX;
     // SAFETY: the system call takes no pointers. Unlike the C library's `setresuid`, it changes
@@ -112,14 +115,14 @@ pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
 /// Translates a value of `net.ipv4.ping_group_range` from the pod's GIDs to the host's. The daemon
 /// writes the value from outside the pod's user namespace, so the kernel reads it as host GIDs. The
 /// value `1 0` is the empty range.
-pub fn host_groups(users: &Users, range: &str) -> Option<String> {
+pub fn host_groups(users: &UserNamespace, range: &str) -> Option<String> {
     let numbers = range
         .split_whitespace()
         .map(|word| word.parse::<u32>().ok());
     let [low, high] = numbers.collect::<Option<Vec<_>>>()?[..] else {
         return None;
     };
-    let high = high.min(Users::COUNT - 1);
+    let high = high.min(UserNamespace::COUNT - 1);
     Some(match low <= high {
         true => format!("{} {}", users.first + low, users.first + high),
         false => "1 0".to_owned(),

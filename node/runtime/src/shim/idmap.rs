@@ -26,7 +26,7 @@ use oci_spec::runtime::{Linux, LinuxDevice, LinuxDeviceType, Mount, Spec};
 
 use crate::container::oci::is_default_device;
 use crate::spec::ContainerSpec;
-use crate::state::{Sandbox, Users};
+use crate::state::{Sandbox, UserNamespace};
 
 /// Where sources are staged. Every machine has this directory, and any user can reach it. The shim
 /// mounts a tmpfs over it, which is visible only in the shim's mount namespace.
@@ -53,7 +53,7 @@ pub struct IdMapper {
 }
 
 impl IdMapper {
-    pub fn enter(users: &Users) -> io::Result<Self> {
+    pub fn enter(users: &UserNamespace) -> io::Result<Self> {
         let mapper = Self {
             original_mount_namespace: File::open("/proc/self/ns/mnt")?,
             user_namespace: File::open(&users.namespace)?,
@@ -187,7 +187,11 @@ impl IdMapper {
         mknod(&source, kind, Mode::empty(), number)?;
         // An ID that is missing, or outside the pod's range, stands for the pod's root user.
         let host_id = |id: Option<u32>| {
-            Some(self.first_id + id.filter(|number| *number < Users::COUNT).unwrap_or(0))
+            Some(
+                self.first_id
+                    + id.filter(|number| *number < UserNamespace::COUNT)
+                        .unwrap_or(0),
+            )
         };
         if is_assigned {
             lchown(&source, host_id(device.uid()), host_id(device.gid()))?;

@@ -37,7 +37,7 @@ use crate::host::machine::{DeviceNode, Machine};
 use crate::host::oom_score;
 use crate::host::socket_path::SocketPath;
 use crate::spec::{ContainerSpec, Mount, PidMode, Propagation, Resources, Seccomp};
-use crate::state::{Process, Sandbox, Started, Users};
+use crate::state::{Process, Sandbox, Started, UserNamespace};
 
 /// The container's streams as the shim holds them.
 #[derive(Default)]
@@ -402,7 +402,7 @@ fn build_oci_spec(
         .into_iter()
         .chain(identity.additional.iter().copied());
     if sandbox.users.is_some()
-        && let Some(id) = ids.find(|id| *id >= Users::COUNT)
+        && let Some(id) = ids.find(|id| *id >= UserNamespace::COUNT)
     {
         return Err(format!(
             "user or group {id} is above 65535, the highest ID with hostUsers: false"

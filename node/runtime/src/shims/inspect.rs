@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::disk::paths::{COPIED_USAGE_FILE, VOLUMES, read_json};
 use crate::host::cgroup::stats::disk;
-use crate::state::{User, Written};
+use crate::state::{DiskUsage, User};
 
 /// Reads the user from the OCI bundle. That also works for containers that an earlier release
 /// started.
@@ -25,13 +25,13 @@ pub(super) fn user(directory: &Path) -> Option<User> {
 
 /// Measures the writable layer, plus what the image's `VOLUME`s have grown by since they were
 /// copied from the image. It blocks the thread while it walks the directories.
-pub(super) fn written(layer: &Path) -> Written {
+pub(super) fn written(layer: &Path) -> DiskUsage {
     let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
     let copied = read_json::<[u64; 2]>(&layer.join(COPIED_USAGE_FILE))
         .ok()
         .flatten();
     let [bytes, inodes] = copied.unwrap_or_default();
-    Written {
+    DiskUsage {
         bytes: upper.bytes + volumes.bytes.saturating_sub(bytes),
         inodes: upper.inodes + volumes.inodes.saturating_sub(inodes),
     }

@@ -115,7 +115,7 @@ fn actual_root(
     if requested.is_default || method == Method::PUT {
         return Ok(requested);
     }
-    if !local_path::moved::belongs_to(&default_root, &requested.path, name)? {
+    if !local_path::moved::detect_and_record_move(&default_root, &requested.path, name)? {
         return Ok(requested);
     }
     Ok(Root {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use caravel_exporter::text::family;
 use caravel_ingress_rules::traffic::{LOAD_PERIOD, LOAD_SOCKET, Load, SOCKET, Traffic};
-use caravel_scrape::{INGRESS_PREFIX, MetricType, Recorded, Sample, Samples, Series};
+use caravel_scrape::{INGRESS_PREFIX, MetricType, PageIdentity, Sample, Samples, Series};
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt as _;
 
@@ -72,9 +72,8 @@ fn series<'a>(
     ])
 }
 
-/// Converts the counters to samples, grouped by namespace. `Recorded` identifies each group in the
-/// store of samples.
-pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
+/// Converts the counters to samples, grouped by namespace.
+pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(PageIdentity, Samples)> {
     let mut by_namespace = BTreeMap::<String, Samples>::new();
     for counters in traffic {
         let to_sample = |(name, labels, value)| {
@@ -91,14 +90,14 @@ pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
             .or_default()
             .extend(series(&counters, &origin(&counters)).filter_map(to_sample));
     }
-    let recorded_for = |namespace| Recorded {
+    let page_for = |namespace| PageIdentity {
         key: format!("{KEY_PREFIX}{namespace}"),
         namespace,
-        ..Recorded::default()
+        ..PageIdentity::default()
     };
     by_namespace
         .into_iter()
-        .map(|(namespace, samples)| (recorded_for(namespace), samples))
+        .map(|(namespace, samples)| (page_for(namespace), samples))
         .collect()
 }
 

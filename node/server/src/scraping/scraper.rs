@@ -17,7 +17,7 @@ use caravel_node_state::pods::{PodView, Pods};
 use caravel_scrape::exposition::BadPage;
 use caravel_scrape::page::{self, Origin};
 use caravel_scrape::wire::Monitored;
-use caravel_scrape::{Recorded, Refusal, Target};
+use caravel_scrape::{PageIdentity, Refusal, Target};
 use caravel_supervisor::BoxError;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::runtime::reflector::Store;
@@ -152,7 +152,7 @@ impl Scraper {
         let target = job.target.clone()?;
         let settings = job.monitored.clone().unwrap_or_default();
         let fetched = fetch(&target, &settings, token).await?;
-        let source = Recorded {
+        let source = PageIdentity {
             key: key.to_owned(),
             namespace: pod.metadata.namespace().to_owned(),
             pod: pod.metadata.name().to_owned(),

@@ -12,7 +12,7 @@ use caravel_exporter::text::family;
 use caravel_host::spawn_blocking;
 use caravel_node_state::pods::PodView;
 use caravel_node_state::pods::VolumeUsage;
-use caravel_runtime::Written;
+use caravel_runtime::DiskUsage;
 use caravel_volumes::space::{self, Space};
 use k8s_openapi::api::core::v1::Volume;
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ pub(crate) fn file_system_usage(space: &Space) -> VolumeUsage {
 }
 
 /// Combines the usage of a directory tree with the capacity and free space of its file system.
-pub(crate) fn tree_usage(space: &Space, used: Written) -> VolumeUsage {
+pub(crate) fn tree_usage(space: &Space, used: DiskUsage) -> VolumeUsage {
     [(space.bytes, used.bytes), (space.inodes, used.inodes)]
         .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
 }
@@ -66,7 +66,7 @@ pub(crate) async fn tree_size(
     state: &State,
     directory: &Path,
     deadline: Instant,
-) -> Option<Written> {
+) -> Option<DiskUsage> {
     let path = directory.to_owned();
     let walk = async move {
         Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&path)).await)
@@ -78,7 +78,11 @@ pub(crate) async fn tree_size(
 }
 
 /// Measures the writable layer of the container `id`.
-pub(crate) async fn writable_layer(state: &State, id: &str, deadline: Instant) -> Option<Written> {
+pub(crate) async fn writable_layer(
+    state: &State,
+    id: &str,
+    deadline: Instant,
+) -> Option<DiskUsage> {
     let (runtime, container) = (state.runtime.clone(), id.to_owned());
     let walk = async move { runtime.written(&container).await.ok() };
     state.tree_sizes.size(id, deadline, walk).await
@@ -90,7 +94,7 @@ pub(crate) async fn logs(
     view: &PodView,
     container: &str,
     deadline: Instant,
-) -> Option<Written> {
+) -> Option<DiskUsage> {
     let log_file = view.containers.get(container)?.log.as_ref()?;
     let log_directory = log_file.parent()?;
     tree_size(state, log_directory, deadline).await
@@ -106,7 +110,7 @@ pub(crate) async fn log_metrics(state: &State) -> String {
         let namespace = view.pod.metadata.namespace();
         let pod = view.pod.metadata.name();
         for container in view.containers.keys() {
-            if let Some(Written { bytes, .. }) = logs(state, &view, container, deadline).await {
+            if let Some(DiskUsage { bytes, .. }) = logs(state, &view, container, deadline).await {
                 let uid = &view.uid;
                 let _ = writeln!(
                     samples,

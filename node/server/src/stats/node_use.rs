@@ -78,7 +78,7 @@ pub(crate) async fn read(state: &State) -> NodeStats {
     .await;
     // Record each CPU counter as a sample, from which the cgroup's CPU rate is computed.
     for group in node.daemon.iter().chain(&node.pod_parents) {
-        state.cpu_rates.rate(
+        state.cpu_rates.add_sample(
             &group.stats.cgroup,
             group.stats.cpu_nanos,
             std::time::Instant::now(),

@@ -34,7 +34,7 @@ impl Rates {
     }
 
     /// Adds a sample of the counter `id`, and updates its rate.
-    pub fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
+    pub fn add_sample(&self, id: &str, cpu_nanos: u64, now: Instant) {
         let mut samples = self.0.lock();
         let last = samples.get(id).copied();
         // A counter that decreased was reset.
@@ -79,7 +79,7 @@ mod tests {
             (40, 2, Some(100_000_000)),
         ] {
             let at = start + Duration::from_secs(seconds);
-            rates.rate("a", cpu * 1_000_000_000, at);
+            rates.add_sample("a", cpu * 1_000_000_000, at);
             assert_eq!(rates.of("a"), rate, "after {seconds} s");
         }
         rates.retain(&BTreeSet::new());

@@ -127,7 +127,7 @@ impl Summary<'_> {
 
     async fn pod(&self, pod: &PodStats) -> Value {
         let (view, meta) = (&pod.view, &pod.view.pod.metadata);
-        let mut ephemeral = caravel_runtime::Written::default();
+        let mut ephemeral = caravel_runtime::DiskUsage::default();
         let mut add_ephemeral = |bytes, inodes| {
             ephemeral.bytes += bytes;
             ephemeral.inodes += inodes;
@@ -182,7 +182,7 @@ impl Summary<'_> {
     fn container(
         &self,
         container: &ContainerStats,
-        logs: Option<caravel_runtime::Written>,
+        logs: Option<caravel_runtime::DiskUsage>,
     ) -> Value {
         let mut object = self.cgroup_fields(
             &container.id,
@@ -267,7 +267,7 @@ fn network(interfaces: &Interfaces, main_name: &str, at: Timestamp) -> Value {
 /// Builds the statistics of a directory tree that takes up `used` on the file system `disk`.
 fn tree_stats(
     disk: Option<&FileSystem>,
-    used: Option<caravel_runtime::Written>,
+    used: Option<caravel_runtime::DiskUsage>,
     at: Timestamp,
 ) -> Value {
     match (disk, used) {

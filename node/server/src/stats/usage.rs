@@ -9,7 +9,7 @@ use caravel_host::spawn_blocking;
 use caravel_node_state::pods::PodView;
 use caravel_runtime::cgroup::Hierarchy;
 use caravel_runtime::cgroup::details::{self, Details};
-use caravel_runtime::{ContainerState, Stats, Written};
+use caravel_runtime::{ContainerState, DiskUsage, Stats};
 use jiff::Timestamp;
 
 use super::disks;
@@ -41,7 +41,7 @@ pub(crate) struct ContainerStats {
     pub details: Details,
     pub files: OpenFiles,
     /// The size of the writable layer, or `None` until it has been measured.
-    pub writable_layer: Option<Written>,
+    pub writable_layer: Option<DiskUsage>,
 }
 
 /// Which statistics are collected.
@@ -154,7 +154,9 @@ pub(crate) fn machine(state: &State) -> MachineStats {
         memory_available: available.try_into().unwrap_or(0),
     };
     // Record a sample for the CPU usage rate. The empty ID stands for the whole machine.
-    state.cpu_rates.rate("", machine.cpu_nanos, Instant::now());
+    state
+        .cpu_rates
+        .add_sample("", machine.cpu_nanos, Instant::now());
     machine
 }
 
@@ -175,7 +177,7 @@ fn update_rates(rates: &Rates, pods: &[PodStats]) {
         .map(|pod| (pod.view.uid.as_str(), pod.stats.cpu_nanos));
     let counters: Vec<_> = counters.chain(of_pods).collect();
     for (id, cpu_nanos) in &counters {
-        rates.rate(id, *cpu_nanos, now);
+        rates.add_sample(id, *cpu_nanos, now);
     }
     let known: BTreeSet<&str> = counters.iter().map(|(id, _)| *id).collect();
     rates.retain(&known);

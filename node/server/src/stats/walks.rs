@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::Written;
+use caravel_runtime::DiskUsage;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ impl Default for Walks {
 
 struct Entry {
     /// The tree's bytes and inodes, from the last walk.
-    size: Option<Written>,
+    size: Option<DiskUsage>,
     /// When the next walk is due, or `None` during a walk.
     due: Option<Instant>,
     requested: Instant,
@@ -58,8 +58,8 @@ impl Walks {
         &self,
         key: &str,
         deadline: Instant,
-        walk: impl Future<Output = Option<Written>> + Send + 'static,
-    ) -> Option<Written> {
+        walk: impl Future<Output = Option<DiskUsage>> + Send + 'static,
+    ) -> Option<DiskUsage> {
         let now = Instant::now();
         {
             let mut entries = self.entries.lock();
@@ -103,7 +103,7 @@ mod tests {
         let size = async |bytes| {
             let walk = async move {
                 tokio::time::sleep(MAX_WAIT * 5).await;
-                Some(Written { bytes, inodes: 0 })
+                Some(DiskUsage { bytes, inodes: 0 })
             };
             let size = walks.size("tree", Instant::now() + MAX_WAIT, walk).await;
             tokio::time::sleep(MAX_WAIT * 30).await;

@@ -13,8 +13,8 @@ use caravel_cri::events::{Feed, Transition};
 use caravel_host::offload;
 use caravel_runtime::trial::TrialError;
 use caravel_runtime::{
-    Container, ContainerExit, ContainerSpec, ContainerState, ExecOutput, ExecSpec, Resources,
-    Runtime, RuntimeError, Sandbox, SandboxSpec, Session, Started, Stats, User, Written,
+    Container, ContainerExit, ContainerSpec, ContainerState, DiskUsage, ExecOutput, ExecSpec,
+    Resources, Runtime, RuntimeError, Sandbox, SandboxSpec, Session, Started, Stats, User,
 };
 use tokio::sync::broadcast;
 
@@ -176,7 +176,7 @@ impl Runtime for Measured {
         offload(self.runtime().stats(id)).await
     }
 
-    async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
+    async fn written(&self, id: &str) -> Result<DiskUsage, RuntimeError> {
         offload(self.runtime().written(id)).await
     }
 

@@ -88,7 +88,7 @@ impl Mounter for FakeMounter {
         Ok(())
     }
 
-    fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
+    fn mount_points_below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
         Ok(self
             .table()
             .keys()
@@ -148,13 +148,16 @@ mod tests {
             mounter.bind(source.as_fd(), &b).unwrap();
         }
         assert!(mounter.tmpfs(&top.join("none"), None).is_err());
-        assert_eq!(mounter.below(top).unwrap(), [b.clone(), a.clone()]);
+        assert_eq!(
+            mounter.mount_points_below(top).unwrap(),
+            [b.clone(), a.clone()]
+        );
         mounter.unmount_external(&b).unwrap();
         assert!(!mounter.is_mounted(&b).unwrap());
         for path in [&b, &a, &a] {
             mounter.unmount(path).unwrap();
         }
-        assert!(mounter.below(top).unwrap().is_empty());
+        assert!(mounter.mount_points_below(top).unwrap().is_empty());
         assert!(a.is_dir() && !file.exists());
     }
 

@@ -31,7 +31,7 @@ pub trait Mounter: Send + Sync {
     fn file_system(&self, file_system: &FileSystem, target: &Path) -> io::Result<()>;
     /// Lists the mount points at or below `top`, deepest first. The returned paths begin with `top`
     /// as given, even if `top` contains a symlink.
-    fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
+    fn mount_points_below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
     /// Unmounts the topmost mount at `target`.
     fn unmount(&self, target: &Path) -> io::Result<()>;
     /// Whether the directories that are created in `parent` can have project quotas.
@@ -62,7 +62,10 @@ pub trait Mounter: Send + Sync {
     /// Whether `target` is a mount point. This reads only the mount table, so it never waits for
     /// the file system.
     fn is_mounted(&self, target: &Path) -> io::Result<bool> {
-        Ok(self.below(target)?.iter().any(|path| path == target))
+        Ok(self
+            .mount_points_below(target)?
+            .iter()
+            .any(|path| path == target))
     }
 }
 
@@ -202,7 +205,7 @@ impl Mounter for KernelMounter {
         .map_err(io::Error::from)
     }
 
-    fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
+    fn mount_points_below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
         let table = caravel_tree::mounts::table()?;
         let resolved_top = as_in_mount_table(top);
         let mut found: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)

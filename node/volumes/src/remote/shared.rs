@@ -223,7 +223,7 @@ fn stop_client(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
 /// detaches the mount's copies in other mount namespaces. Those copies would keep the client
 /// running.
 fn detach(path: &Path, mounter: &dyn Mounter) -> io::Result<()> {
-    for mounted in mounter.below(path)? {
+    for mounted in mounter.mount_points_below(path)? {
         mounter.unmount_external(&mounted)?;
     }
     match fs::remove_dir(path) {

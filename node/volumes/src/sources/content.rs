@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::error::Cause;
-use crate::needs::{Objects, Source, token_request};
+use crate::needs::{FetchedObjects, Source, token_request};
 use crate::sources::downward::{self, DownwardError, Facts};
 
 mod trust_bundle;
@@ -65,7 +65,7 @@ fn collect_within_limit(
 pub fn files(
     volume: &Volume,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
 ) -> Option<Result<Files, Cause>> {
     if let Some(source) = &volume.config_map {
@@ -105,7 +105,7 @@ pub fn files(
 fn projected(
     volume: &ProjectedVolumeSource,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
 ) -> Result<Files, Cause> {
     let defaults = ModeAndOwner::DEFAULT.with(volume.default_mode, volume.default_user);
@@ -126,7 +126,7 @@ fn projection_files(
     projection: &VolumeProjection,
     defaults: ModeAndOwner,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
     facts: &Facts,
 ) -> Result<Files, Cause> {
     if let Some(source) = &projection.config_map {
@@ -151,7 +151,7 @@ fn projection_files(
 fn cluster_trust_bundle(
     source: &ClusterTrustBundleProjection,
     defaults: ModeAndOwner,
-    objects: &Objects,
+    objects: &FetchedObjects,
 ) -> Result<Files, Cause> {
     objects.check_fetched(&Source::TrustBundles)?;
     let pem = trust_bundle::certificates(source, &objects.trust_bundles).map_err(Cause::Field)?;
@@ -194,7 +194,7 @@ fn config_map(
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
     defaults: ModeAndOwner,
-    objects: &Objects,
+    objects: &FetchedObjects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
     objects.check_fetched(&Source::ConfigMap(name.to_owned()))?;
@@ -222,7 +222,7 @@ fn secret(
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
     defaults: ModeAndOwner,
-    objects: &Objects,
+    objects: &FetchedObjects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
     objects.check_fetched(&Source::Secret(name.to_owned()))?;
@@ -309,7 +309,7 @@ fn token(
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
     defaults: ModeAndOwner,
     pod: &Pod,
-    objects: &Objects,
+    objects: &FetchedObjects,
 ) -> Result<Files, Cause> {
     let token = match objects.tokens.get(&token_request(source)) {
         Some(Ok(token)) => token.clone(),
@@ -389,7 +389,7 @@ mod tests {
 
     /// Returns the volume's files as `PATH=CONTENT:MODE`, or the error message.
     fn show(volume: Value) -> String {
-        let mut objects = Objects::default();
+        let mut objects = FetchedObjects::default();
         let map = json!({"data": {"a": "1", "b": "2"}, "binaryData": {"c": "AAE="}});
         objects
             .config_maps
@@ -477,7 +477,7 @@ mod tests {
             path: "t".into(),
             ..Default::default()
         };
-        let mut objects = Objects::default();
+        let mut objects = FetchedObjects::default();
         objects
             .tokens
             .insert(token_request(&source), Ok("x".into()));

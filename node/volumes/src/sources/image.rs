@@ -19,7 +19,7 @@ const DIRECTORY: &str = "volumes/kubernetes.io~image";
 /// the image that was mounted first.
 pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<PathBuf> {
     let target = pod_dir.join(DIRECTORY).join(volume);
-    let mount_points = mounter.below(&target).ok()?;
+    let mount_points = mounter.mount_points_below(&target).ok()?;
     mount_points.contains(&target).then_some(target)
 }
 

@@ -1,7 +1,7 @@
 //! Sets up the PersistentVolume that a Pod's claim is bound to.
 //!
 //! Follows `getPVCExtractPV` of `pkg/kubelet/volumemanager` and the plugins for hostPath, local and
-//! NFS volumes. Other in-tree sources are rejected with an error that names them. `Objects` holds
+//! NFS volumes. Other in-tree sources are rejected with an error that names them. `FetchedObjects` holds
 //! the claims and PersistentVolumes that the node has fetched for the pod.
 
 use std::os::unix::fs::FileTypeExt as _;
@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 use crate::deadline::Operation;
 use crate::error::Cause;
 use crate::mounts::mounter::Mounter;
-use crate::needs::{Claimed, Objects};
+use crate::needs::{Claimed, FetchedObjects};
 use crate::remote::nfs;
 use crate::sources::{host_path, local};
 
@@ -23,7 +23,7 @@ pub(crate) fn setup(
     pod: &Pod,
     volume: &Volume,
     name: &str,
-    objects: &Objects,
+    objects: &FetchedObjects,
     mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     let (spec, pv_name) = source(pod, volume, name, objects)?;
@@ -75,7 +75,7 @@ pub fn source(
     pod: &Pod,
     volume: &Volume,
     name: &str,
-    objects: &Objects,
+    objects: &FetchedObjects,
 ) -> Result<(PersistentVolumeSpec, String), Cause> {
     let namespace = pod.metadata.namespace();
     let claim = format!("{namespace}/{name}");
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
     use crate::FakeMounter;
 
-    fn objects(phase: &str, source: Value) -> Objects {
+    fn objects(phase: &str, source: Value) -> FetchedObjects {
         let mut spec = json!({"claimRef": {"uid": "u"}});
         for (member, value) in source.as_object().unwrap() {
             spec[member] = value.clone();
@@ -200,7 +200,7 @@ mod tests {
                 serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap(),
             )),
         };
-        let mut objects = Objects::default();
+        let mut objects = FetchedObjects::default();
         objects.claims.insert("c".into(), claimed);
         objects
     }
@@ -238,7 +238,7 @@ mod tests {
             ),
             (objects("Pending", json!({})), format!("{claim_error}PVC is not bound")),
             (
-                Objects::default(),
+                FetchedObjects::default(),
                 format!("{claim_error}failed to fetch PVC from API server: persistentvolumeclaims \"c\" not found"),
             ),
         ] {

@@ -119,7 +119,7 @@ impl Operation {
     }
 
     /// Writes the operation to its annotation of `volume`.
-    pub fn record(&self, volume: &mut PersistentVolume) {
+    pub fn write_to(&self, volume: &mut PersistentVolume) {
         let text = serde_json::to_string(self).unwrap_or_default();
         let annotations = volume.metadata.annotations.get_or_insert_default();
         annotations.insert(self.request.annotation().to_owned(), text);
@@ -149,7 +149,7 @@ mod tests {
         let mut volume = PersistentVolume::default();
         serde_json::from_str::<Operation>(text)
             .unwrap()
-            .record(&mut volume);
+            .write_to(&mut volume);
         assert_eq!(annotation(&volume.metadata, OPERATION), Some(text));
     }
 }

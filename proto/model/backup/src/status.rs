@@ -92,7 +92,7 @@ impl Status {
     }
 
     /// Writes the status into the volume's annotation.
-    pub fn record(&self, volume: &mut PersistentVolume) {
+    pub fn write_to(&self, volume: &mut PersistentVolume) {
         let text = serde_json::to_string(self).unwrap_or_default();
         let annotations = volume.metadata.annotations.get_or_insert_default();
         annotations.insert(STATUS.to_owned(), text);
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_stored_status_is_read_and_written_unchanged() {
         let mut volume = volume("2027-01-01T00:00:00Z");
-        Status::of(&volume).record(&mut volume);
+        Status::of(&volume).write_to(&mut volume);
         assert_eq!(annotation(&volume.metadata, STATUS), Some(STORED.trim()));
     }
 

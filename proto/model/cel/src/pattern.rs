@@ -132,7 +132,8 @@ impl Patterns {
         if self.is_deferred {
             return Ok(());
         }
-        self.fit().map_err(|error| BadPattern(error.to_string()))?;
+        self.check_total_size()
+            .map_err(|error| BadPattern(error.to_string()))?;
         if text.len() > MAX_TEXT_BYTES {
             return Err(BadPattern(format!(
                 "expression is longer than {MAX_TEXT_BYTES} bytes"
@@ -145,7 +146,8 @@ impl Patterns {
         if let Err(error) = &expression.regex {
             return Err(error.clone());
         }
-        self.fit().map_err(|error| BadPattern(error.to_string()))
+        self.check_total_size()
+            .map_err(|error| BadPattern(error.to_string()))
     }
 
     pub(crate) fn contains(&self, text: &str) -> bool {
@@ -153,7 +155,7 @@ impl Patterns {
     }
 
     /// Fails if the expressions so far exceed the limit for their total size.
-    pub fn fit(&self) -> Result<(), PatternsTooLarge> {
+    pub fn check_total_size(&self) -> Result<(), PatternsTooLarge> {
         if self.size > MAX_TOTAL_BYTES {
             return Err(PatternsTooLarge);
         }

@@ -36,7 +36,7 @@ pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Resul
         Budget::spend
     };
     // Fail if the patterns that were used so far are already too large in total.
-    budget.patterns.fit().map_err(Failure::of)?;
+    budget.patterns.check_total_size().map_err(Failure::of)?;
     // Charge for parsing, from the text alone.
     spend(budget, text.len() * TICKS_PER_BYTE)?;
     let unicode_ticks = count(text, &[r"\p", r"\P"]) * TICKS_PER_CLASS;

@@ -22,7 +22,7 @@ pub const TRAEFIK: &str = "traefik";
 pub const SERVE_TRAEFIK: &str = "ingress.caravel.io/serve-traefik-class";
 
 /// An annotation of an Ingress whose class is an alias, with the name of that class. Only the API
-/// server sets it. With it, [`is_ours`] needs no lookup of the IngressClass (ADR 63).
+/// server sets it. With it, [`is_recorded_as_ours`] needs no lookup of the IngressClass (ADR 63).
 const ALIAS: &str = "caravel.io/ingress-class-alias";
 
 /// The Ingress's class, from its field or else from the older annotation.
@@ -33,7 +33,7 @@ pub fn class_name(ingress: &Ingress) -> Option<&str> {
 }
 
 /// Whether an Ingress names the built-in class, or a recorded alias of it.
-pub fn is_ours(ingress: &Ingress) -> bool {
+pub fn is_recorded_as_ours(ingress: &Ingress) -> bool {
     let alias = annotation(&ingress.metadata, ALIAS);
     class_name(ingress).is_some_and(|name| name == CLASS || Some(name) == alias)
 }
@@ -108,12 +108,12 @@ mod tests {
         // This Ingress has the class `nginx`, which is recorded as an alias.
         let stored = include_str!("../../../../tests/upgrade/ingress-claims/alias.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
-        assert!(is_ours(&ingress));
+        assert!(is_recorded_as_ours(&ingress));
         let mut moved = ingress.clone();
         moved.spec.as_mut().unwrap().ingress_class_name = Some("traefik".into());
-        assert!(!is_ours(&moved));
+        assert!(!is_recorded_as_ours(&moved));
         record_alias(&mut ingress, |_| false);
-        assert!(!is_ours(&ingress) && ingress.metadata.annotations.is_none());
+        assert!(!is_recorded_as_ours(&ingress) && ingress.metadata.annotations.is_none());
         record_alias(&mut ingress, |name| name == "nginx");
         assert_eq!(ingress, serde_json::from_str(stored).unwrap());
     }

@@ -25,7 +25,9 @@ mod table;
 mod tenancy;
 pub mod traffic;
 
-pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
+pub use class::{
+    CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_recorded_as_ours, node_selector,
+};
 pub use class::{SERVE_TRAEFIK, TRAEFIK, is_served, stands_in_for};
 pub use class::{class_name, has_our_controller, record_alias};
 pub use credentials::secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretNames};

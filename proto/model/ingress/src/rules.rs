@@ -19,7 +19,7 @@ use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_gateway::path::normal;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
 
-use crate::class::is_ours;
+use crate::class::is_recorded_as_ours;
 use crate::credentials::acme;
 use crate::credentials::htpasswd::Layout;
 use crate::credentials::tls::certificates;
@@ -215,7 +215,7 @@ struct Compiler<'a> {
 impl Rules {
     /// Compiles an Ingress. Returns `None` for an Ingress of another class.
     pub fn of(ingress: &Ingress) -> Option<Self> {
-        if !is_ours(ingress) {
+        if !is_recorded_as_ours(ingress) {
             return None;
         }
         let meta = &ingress.metadata;

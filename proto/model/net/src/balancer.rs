@@ -74,7 +74,7 @@ pub fn condition(service: &Service) -> Option<&Condition> {
 
 /// The ports that the load balancer has given the Service on the nodes' own addresses. They are
 /// read from the condition, so a tenant cannot get more by editing the Service's spec.
-pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
+pub fn exclusive_ports(service: &Service) -> BTreeSet<Port> {
     let before_warning = condition(service).and_then(|found| found.message.split(WARNING).next());
     let written = before_warning
         .and_then(|text| text.split_once(PORTS))

@@ -70,7 +70,7 @@ impl NodeRules {
     }
 
     /// Whether the pod has no required rules, and so fits any node.
-    pub fn are_free(&self) -> bool {
+    pub fn allow_any_node(&self) -> bool {
         self.selector.is_empty() && self.required.is_none()
     }
 

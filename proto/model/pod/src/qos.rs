@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::PodSpec;
 
-use crate::resources::{limited, requested};
+use crate::resources::{parse_limits, parse_requests};
 use crate::spec::containers;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`. An absent request counts as equal to its limit, as it
@@ -22,7 +22,7 @@ pub fn class(spec: &PodSpec) -> &'static str {
     let mut is_any_set = false;
     let mut is_guaranteed = true;
     for resources in requirements {
-        let (requests, limits) = (requested(resources), limited(resources));
+        let (requests, limits) = (parse_requests(resources), parse_limits(resources));
         for name in ["cpu", "memory"] {
             let limit = limits.get(name).filter(|limit| !limit.is_zero());
             let request = requests

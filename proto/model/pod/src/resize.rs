@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, PodStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use crate::resources::{ResourceList, limited, limits, read, requested, written};
+use crate::resources::{ResourceList, limits, parse_limits, parse_requests, read, written};
 use crate::spec::{containers, containers_mut};
 use crate::status::condition;
 
@@ -36,8 +36,8 @@ pub fn changed(
     if old == new {
         return Vec::new();
     }
-    let (old_requests, new_requests) = (requested(old), requested(new));
-    let (old_limits, new_limits) = (limited(old), limited(new));
+    let (old_requests, new_requests) = (parse_requests(old), parse_requests(new));
+    let (old_limits, new_limits) = (parse_limits(old), parse_limits(new));
     let differs = |name: &str| {
         old_requests.get(name) != new_requests.get(name)
             || old_limits.get(name) != new_limits.get(name)
@@ -158,7 +158,7 @@ fn raise_unenforced_pod_limits(spec: &mut PodSpec, status: &PodStatus) {
     };
     let mut container_limits = limits(spec);
     let desired = read(pod_level.limits.as_ref());
-    let enforced = limited(status.resources.as_ref());
+    let enforced = parse_limits(status.resources.as_ref());
     container_limits.retain(|name, _| desired.contains_key(name) && !enforced.contains_key(name));
     raise_to_at_least(&mut pod_level.limits, &container_limits);
     spec.resources = Some(pod_level);

@@ -48,12 +48,12 @@ fn merge(
 }
 
 /// Parses the requests of one container, or the pod-level requests. See [`requests`] for the total.
-pub fn requested(resources: Option<&ResourceRequirements>) -> ResourceList {
+pub fn parse_requests(resources: Option<&ResourceRequirements>) -> ResourceList {
     read(resources.and_then(|resources| resources.requests.as_ref()))
 }
 
 /// Parses the limits of one container, or the pod-level limits. See [`limits`] for the total.
-pub fn limited(resources: Option<&ResourceRequirements>) -> ResourceList {
+pub fn parse_limits(resources: Option<&ResourceRequirements>) -> ResourceList {
     read(resources.and_then(|resources| resources.limits.as_ref()))
 }
 
@@ -64,7 +64,9 @@ pub fn requests(spec: &PodSpec) -> ResourceList {
 
 /// The requests of the containers alone, without pod-level requests and overhead.
 pub fn of_containers(spec: &PodSpec) -> ResourceList {
-    peak(spec, |container| requested(container.resources.as_ref()))
+    peak(spec, |container| {
+        parse_requests(container.resources.as_ref())
+    })
 }
 
 /// Like [`requests`], but a container without a request for a resource counts with the amount in
@@ -72,10 +74,10 @@ pub fn of_containers(spec: &PodSpec) -> ResourceList {
 pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList {
     let mut total = peak(spec, |container| {
         let mut list = assumed.clone();
-        list.extend(requested(container.resources.as_ref()));
+        list.extend(parse_requests(container.resources.as_ref()));
         list
     });
-    let mut pod_level = requested(spec.resources.as_ref());
+    let mut pod_level = parse_requests(spec.resources.as_ref());
     if !pod_level.is_empty() {
         // Use at least the containers' total, so that a small pod-level request cannot hide the
         // containers' requests from quotas.
@@ -90,9 +92,9 @@ pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList
 
 /// The limits that are declared, summed up. See [`ceiling`] for what the pod can really use.
 pub fn limits(spec: &PodSpec) -> ResourceList {
-    let mut total = peak(spec, |container| limited(container.resources.as_ref()));
+    let mut total = peak(spec, |container| parse_limits(container.resources.as_ref()));
     total.extend(
-        limited(spec.resources.as_ref())
+        parse_limits(spec.resources.as_ref())
             .into_iter()
             .filter(|(_, limit)| !limit.is_zero()),
     );
@@ -105,7 +107,7 @@ pub fn limits(spec: &PodSpec) -> ResourceList {
 /// The most that the pod can use of a resource, or `None` if it is unlimited.
 pub fn ceiling(spec: &PodSpec, name: &str) -> Option<Quantity> {
     let has_limit = |resources: &Option<ResourceRequirements>| {
-        limited(resources.as_ref())
+        parse_limits(resources.as_ref())
             .get(name)
             .is_some_and(|limit| !limit.is_zero())
     };

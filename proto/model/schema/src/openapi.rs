@@ -71,7 +71,7 @@ impl Document {
     }
 
     /// Whether the body is already encoded, so that [`body`](Self::body) is cheap.
-    pub fn is_written(&self) -> bool {
+    pub fn is_encoded(&self) -> bool {
         matches!(self.body, Body::Encoded(_))
     }
 

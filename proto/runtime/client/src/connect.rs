@@ -112,7 +112,7 @@ pub fn multiplexed_client(config: &Config, server: &str) -> Result<kube::Client,
 /// Opens a TLS connection to `server`, with the client's certificate and a short TCP keepalive
 /// interval. The caller must apply its own timeout.
 pub async fn tls(config: &Config, server: &str) -> Result<caravel_tls::Stream, ConnectError> {
-    let failed = |error| ConnectError::NoServer(format!("{server}: {error}"));
+    let failed = |error| ConnectError::NoServerResponded(format!("{server}: {error}"));
     let stream = caravel_host::net::connect(authority(server)?).await;
     let stream = stream.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
@@ -230,7 +230,7 @@ async fn first_reachable(servers: &[String]) -> Result<String, ConnectError> {
         // No server is configured.
         ConnectError::NoServers
     } else {
-        ConnectError::NoServer(failures.join("; "))
+        ConnectError::NoServerResponded(failures.join("; "))
     })
 }
 

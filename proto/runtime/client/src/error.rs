@@ -3,7 +3,7 @@
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("no API server responded: {0}")]
-    NoServer(String),
+    NoServerResponded(String),
     #[error("no API server is configured")]
     NoServers,
     #[error("{0} is not the address of an API server: {1}")]

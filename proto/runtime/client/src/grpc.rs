@@ -53,7 +53,7 @@ async fn connect_to_first(config: &Config) -> Result<(String, Channel), ConnectE
     }
     Err(match failed.is_empty() {
         true => ConnectError::NoServers,
-        false => ConnectError::NoServer(failed.join("; ")),
+        false => ConnectError::NoServerResponded(failed.join("; ")),
     })
 }
 

@@ -102,7 +102,7 @@ impl QueueMetrics {
 
 impl QueueMetric {
     /// Records the current depth, and the adds and retries since the last call.
-    pub fn tell(&self, depth: usize, adds: u64, retries: u64) {
+    pub fn record_activity(&self, depth: usize, adds: u64, retries: u64) {
         self.depth.set(depth as f64);
         self.adds.inc_by(adds);
         self.retries.inc_by(retries);
@@ -143,8 +143,8 @@ mod tests {
         let (registry, queues) = (Registry::new(), QueueMetrics::default());
         queues.register(&registry).unwrap();
         let queue = queues.of("deployment");
-        queue.tell(3, 5, 1);
-        queue.tell(2, 5, 0);
+        queue.record_activity(3, 5, 1);
+        queue.record_activity(2, 5, 0);
         queue.worked(Duration::from_millis(2));
         let text = || String::from_utf8(registry.text().unwrap()).unwrap();
         for line in [

@@ -24,5 +24,5 @@ pub use follower::Follower;
 pub use frame::{Batch, HEARTBEAT, MEDIA_TYPE, PATH, SINCE};
 pub use kind::Kind;
 pub use projection::project;
-pub use publisher::{Cursor, Delivery, Publisher};
+pub use publisher::{Cursor, OutgoingBatch, Publisher};
 pub use table::{Section, Table};

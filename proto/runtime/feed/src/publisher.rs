@@ -3,7 +3,7 @@
 //! streams that need them. It does no I/O.
 //!
 //! A [`Table`] is all those objects at one revision. A stream consists of *batches*
-//! ([`Delivery`]), each of which takes the node to the current table. The first batch is a recent
+//! ([`OutgoingBatch`]), each of which takes the node to the current table. The first batch is a recent
 //! table that is already encoded (the *checkpoint*), followed by the changes since then. Each later
 //! batch has only the changes since the previous one.
 //!
@@ -48,7 +48,7 @@ struct Version {
 pub struct Cursor(Weak<Version>);
 
 /// One batch for one stream.
-pub struct Delivery {
+pub struct OutgoingBatch {
     /// The position after the batch.
     pub cursor: Cursor,
     /// The compressed size in bytes.
@@ -59,7 +59,7 @@ pub struct Delivery {
     commit: Option<Bytes>,
 }
 
-impl Delivery {
+impl OutgoingBatch {
     pub fn is_sent(&self) -> bool {
         self.commit.is_none()
     }
@@ -146,7 +146,7 @@ impl Publisher {
 
     /// Returns the first batch of a stream, for a node that has every change up to the revision
     /// `since`. If `since` is zero, the batch has the whole table.
-    pub fn open(&mut self, since: u64) -> Delivery {
+    pub fn open(&mut self, since: u64) -> OutgoingBatch {
         // A node is ahead only if the datastore was rolled back.
         let since = if since > self.revision { 0 } else { since };
         let Version { table, offset } = &*self.current;
@@ -167,7 +167,7 @@ impl Publisher {
 
     /// Returns the delta from `cursor` to the current table. Returns `None` if `trim` has freed the
     /// cursor's version, in which case the stream has to be opened again.
-    pub fn advance(&mut self, cursor: &Cursor) -> Option<Delivery> {
+    pub fn advance(&mut self, cursor: &Cursor) -> Option<OutgoingBatch> {
         let from = cursor.0.upgrade()?;
         let to = &self.current.table;
         // `Action::splice` encodes an update as a byte-level diff.
@@ -218,9 +218,9 @@ impl Publisher {
         self.outdated.drain(..surplus);
     }
 
-    fn delivery(&self, chunks: &[Chunk], commit_type: u8) -> Delivery {
+    fn delivery(&self, chunks: &[Chunk], commit_type: u8) -> OutgoingBatch {
         let checksum = self.current.table.checksum();
-        Delivery {
+        OutgoingBatch {
             cursor: Cursor(Arc::downgrade(&self.current)),
             size: chunks.iter().map(|chunk| chunk.len()).sum(),
             chunks: chunks.iter().map(Arc::downgrade).collect(),

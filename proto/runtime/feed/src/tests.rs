@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use crate::publisher::{MAX_LAG_BYTES, MAX_VERSIONS};
-use crate::{Batch, Cursor, Delivery, FeedError, Follower, Kind, Publisher, Table, frame};
+use crate::{Batch, Cursor, FeedError, Follower, Kind, OutgoingBatch, Publisher, Table, frame};
 
 /// Opening a stream since this revision yields the whole table.
 const WHOLE_TABLE: u64 = 0;
@@ -49,12 +49,12 @@ fn publisher_of(table: &Table) -> Publisher {
     publisher
 }
 
-fn frames(delivery: &mut Delivery) -> Vec<Bytes> {
+fn frames(delivery: &mut OutgoingBatch) -> Vec<Bytes> {
     std::iter::from_fn(|| delivery.next_bytes()).collect()
 }
 
 /// Applies the encoded batch in `delivery` to `table`, as a node does.
-async fn receive(table: &Table, delivery: &mut Delivery) -> Result<Table, FeedError> {
+async fn receive(table: &Table, delivery: &mut OutgoingBatch) -> Result<Table, FeedError> {
     table.apply(&Batch::read(&mut &frames(delivery).concat()[..]).await?)
 }
 

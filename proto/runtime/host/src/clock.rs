@@ -2,7 +2,7 @@
 //!
 //! The wall clock may jump, and may differ between machines, so consensus, leases and deadlines
 //! must not depend on it. If a server finds that its machine's clock is wrong, it sets the correct
-//! time for this process with [`expect`] (docs/adr/058).
+//! time for this process with [`set_expected`] (docs/adr/058).
 //!
 //! In a build with test hooks, `CARAVEL_TEST_CLOCK` may name a file that contains a number of
 //! seconds to add to the time. The machine's clock is never set.
@@ -17,7 +17,7 @@ use crate::per_host::PerHost;
 /// The largest difference at which two clocks agree. Also the leeway for a token's `nbf`.
 pub const TOLERANCE: Duration = Duration::from_secs(60);
 
-/// The time that [`expect`] has set. `PerHost` is a lazy static that has a separate value for each
+/// The time that [`set_expected`] has set. `PerHost` is a lazy static that has a separate value for each
 /// host in a simulation.
 static EXPECTED: PerHost<RwLock<Option<Reading>>> = PerHost::new(RwLock::default);
 
@@ -40,13 +40,13 @@ impl Reading {
     }
 }
 
-/// The current time: the machine's clock, unless it disagrees with what [`expect`] set.
+/// The current time: the machine's clock, unless it disagrees with what [`set_expected`] set.
 pub fn now() -> Timestamp {
-    Timestamp::try_from(system()).unwrap_or(Timestamp::MAX)
+    Timestamp::try_from(trusted()).unwrap_or(Timestamp::MAX)
 }
 
 /// [`now`] as a `SystemTime`.
-pub fn system() -> SystemTime {
+pub fn trusted() -> SystemTime {
     let expected = *EXPECTED.read().unwrap_or_else(PoisonError::into_inner);
     trusted_time(machine(), expected.map(|reading| reading.now()))
 }
@@ -73,7 +73,7 @@ pub fn kernel() -> SystemTime {
 
 /// Sets the expected time. From then on, the machine's clock is used only while it is within
 /// [`TOLERANCE`] of the expected time, which keeps advancing.
-pub fn expect(time: SystemTime) {
+pub fn set_expected(time: SystemTime) {
     *EXPECTED.write().unwrap_or_else(PoisonError::into_inner) = Some(Reading::new(time));
 }
 
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn the_machine_clock_is_used_unless_it_is_far_from_the_expected_time() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        // The columns are the machine's clock, the time set with `expect`, and the result.
+        // The columns are the machine's clock, the time set with `set_expected`, and the result.
         for (machine, expected, used) in [
             (5, None, 5),
             (1060, Some(1000), 1060),

@@ -116,7 +116,7 @@ mod tests {
     fn a_corrected_clock_belongs_to_one_host() {
         let [one, other] = [1, 2].map(Host::new);
         // `expect` sets the correct time. It replaces the machine's clock if that is far off.
-        on_host(&one, || clock::expect(SystemTime::UNIX_EPOCH));
+        on_host(&one, || clock::set_expected(SystemTime::UNIX_EPOCH));
         let year = || clock::now().strftime("%Y").to_string();
         assert_eq!(on_host(&one, year), "1970");
         assert_ne!(on_host(&other, year), "1970");

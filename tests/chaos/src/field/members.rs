@@ -78,7 +78,7 @@ impl ScenarioRun<'_> {
         // As with etcd, an operator must remove the old member. `caravel doctor` must print the
         // command for that. Its closing backtick keeps a longer ID from matching.
         let command = format!("caravel member remove {old}`");
-        self.until("the doctor names the lost member", async |run: &Self| {
+        self.wait_until("the doctor names the lost member", async |run: &Self| {
             Ok(run.lab.doctor().await?.contains(&command))
         })
         .await?;
@@ -120,7 +120,7 @@ impl ScenarioRun<'_> {
         self.wait_for_exit(&name).await?;
         self.lab.reset_with_token(&name).await?;
         self.lab.run("start", &[&name]).await?;
-        self.until("the server is a voter again", async |run: &Self| {
+        self.wait_until("the server is a voter again", async |run: &Self| {
             let voters = run.lab.voters().await;
             Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter_name)| *voter_name == name)))
         })
@@ -128,7 +128,7 @@ impl ScenarioRun<'_> {
     }
 
     async fn wait_for_exit(&self, name: &str) -> anyhow::Result<()> {
-        self.until("the server exits by itself", async |run: &Self| {
+        self.wait_until("the server exits by itself", async |run: &Self| {
             let status = run.lab.status().await?;
             Ok(status
                 .servers()

@@ -139,7 +139,7 @@ impl ScenarioRun<'_> {
     async fn wait_for_deletions(&self) -> anyhow::Result<()> {
         let client = self.any_client()?;
         let terminating = "/api/v1/namespaces?fieldSelector=status.phase%3DTerminating";
-        self.until("no namespace is terminating", async |_: &Self| {
+        self.wait_until("no namespace is terminating", async |_: &Self| {
             Ok(paths_of(client, terminating).await?.is_empty())
         })
         .await
@@ -205,7 +205,7 @@ impl ScenarioRun<'_> {
         let begun = Instant::now();
         self.lab.run("start", &[&name]).await?;
         let client = self.clients[&name].clone();
-        self.until("the restored server is ready", async |_: &Self| {
+        self.wait_until("the restored server is ready", async |_: &Self| {
             Ok(client.ready().await)
         })
         .await?;
@@ -278,7 +278,7 @@ impl ScenarioRun<'_> {
     async fn join_with_empty_disk(&self, name: &str) -> anyhow::Result<()> {
         self.lab.reset_with_token(name).await?;
         self.lab.run("start", &[name]).await?;
-        self.until("the server is a voter", async |run: &Self| {
+        self.wait_until("the server is a voter", async |run: &Self| {
             let voters = run.lab.voters().await;
             Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| voter == name)))
         })
@@ -407,7 +407,7 @@ impl ScenarioRun<'_> {
         let namespace = self.load.namespace().to_owned();
         let client = self.any_client()?.clone();
         let pod = format!("/api/v1/namespaces/{namespace}/pods/through");
-        self.until("the pod and its node are ready again", async |_: &Self| {
+        self.wait_until("the pod and its node are ready again", async |_: &Self| {
             let pod = client.request_ok("GET", &pod, None);
             let nodes = client.request_ok("GET", "/api/v1/nodes", None);
             let (Ok(pod), Ok(nodes)) = (pod.await, nodes.await) else {

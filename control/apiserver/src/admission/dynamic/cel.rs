@@ -1,7 +1,7 @@
 //! Evaluates the CEL expressions of one webhook or policy against one request.
 
 use super::configuration::Expression;
-use super::request::{Objects, Request};
+use super::request::{NewAndOld, Request};
 use crate::authorization;
 use caravel_api::selector::parse_fields;
 use caravel_auth::{Attributes, UserInfo};
@@ -28,7 +28,7 @@ pub(super) async fn run<T>(work: impl FnOnce() -> T) -> T {
 /// The CEL variables of one evaluation. A policy's own `variables` are computed on first use.
 pub(super) struct Scope<'a> {
     request: &'a Request<'a>,
-    objects: &'a Objects,
+    objects: &'a NewAndOld,
     params: &'a Value,
     variables: Option<&'a HashMap<String, Expression>>,
     computed: RefCell<HashMap<String, Result<Value, Failure>>>,
@@ -37,7 +37,7 @@ pub(super) struct Scope<'a> {
 impl<'a> Scope<'a> {
     pub(super) fn new(
         request: &'a Request<'a>,
-        objects: &'a Objects,
+        objects: &'a NewAndOld,
         params: &'a Value,
         variables: Option<&'a HashMap<String, Expression>>,
     ) -> Self {

@@ -1,5 +1,5 @@
 //! The mutating phase of admission: runs the MutatingAdmissionPolicies, then the mutating webhooks,
-//! one after the other. `Objects` holds the request's new and old object, in one API version.
+//! one after the other.
 //!
 //! A *round* is one pass over the policies and webhooks, and a *position* is an index into that
 //! sequence. The second round reinvokes those with `reinvocationPolicy: IfNeeded`, if the object
@@ -11,7 +11,7 @@
 //! ```
 
 use super::configuration::Phase;
-use super::request::{Objects, Request};
+use super::request::{NewAndOld, Request};
 use super::{policy, webhook};
 use caravel_api::ApiError;
 use serde_json::json;
@@ -61,9 +61,9 @@ impl Rounds {
 pub(super) async fn round(
     request: &Request<'_>,
     phase: &Phase,
-    mut objects: Arc<Objects>,
+    mut objects: Arc<NewAndOld>,
     rounds: &mut Rounds,
-) -> Result<Option<Arc<Objects>>, ApiError> {
+) -> Result<Option<Arc<NewAndOld>>, ApiError> {
     let changes_before = rounds.changes;
     for (position, (policy, binding)) in phase.policies.iter().enumerate() {
         // A deletion has no new object to mutate.
@@ -101,7 +101,7 @@ pub(super) async fn round(
         let may_reinvoke = hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded");
         rounds.record_call(position, patched.is_some(), may_reinvoke);
         if let Some(patched) = patched {
-            let mutated = Objects::new(
+            let mutated = NewAndOld::new(
                 versioned.resource_type.clone(),
                 patched,
                 versioned.old.clone(),
@@ -117,10 +117,10 @@ pub(super) async fn round(
 /// `objects`.
 async fn with_mutation(
     request: &Request<'_>,
-    objects: &Objects,
-    mutated: &Objects,
-) -> Result<Arc<Objects>, ApiError> {
-    let without_old = Objects::new(
+    objects: &NewAndOld,
+    mutated: &NewAndOld,
+) -> Result<Arc<NewAndOld>, ApiError> {
+    let without_old = NewAndOld::new(
         mutated.resource_type.clone(),
         mutated.new.clone(),
         Arc::default(),
@@ -128,7 +128,7 @@ async fn with_mutation(
     let converted = request
         .in_version(&without_old, &objects.resource_type)
         .await?;
-    Ok(Objects::new(
+    Ok(NewAndOld::new(
         objects.resource_type.clone(),
         converted.new.clone(),
         objects.old.clone(),

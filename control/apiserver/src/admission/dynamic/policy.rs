@@ -5,7 +5,7 @@ pub(super) mod mutation;
 pub(super) mod validation;
 
 use super::configuration::{Binding, Policy};
-use super::request::{NameAndLabels, Objects, Request};
+use super::request::{NameAndLabels, NewAndOld, Request};
 use crate::conversion;
 use crate::encoding::shape;
 use caravel_api::selector::Selector;
@@ -19,8 +19,8 @@ async fn objects_if_matched(
     request: &Request<'_>,
     policy: &Policy,
     binding: &Binding,
-    objects: &Arc<Objects>,
-) -> Result<Option<Arc<Objects>>, ApiError> {
+    objects: &Arc<NewAndOld>,
+) -> Result<Option<Arc<NewAndOld>>, ApiError> {
     let name_and_labels = NameAndLabels::of_json(request, objects);
     match request.matched(&policy.matcher, &name_and_labels)? {
         Some(resource_type)

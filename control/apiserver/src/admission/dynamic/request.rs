@@ -56,7 +56,7 @@ pub(super) struct Request<'a> {
 }
 
 /// The new and the old object as JSON, in one API version. An absent object is null.
-pub(super) struct Objects {
+pub(super) struct NewAndOld {
     pub resource_type: ResourceTypeRef,
     pub new: Value,
     pub old: Arc<Value>,
@@ -65,7 +65,7 @@ pub(super) struct Objects {
     pub variables: [OnceLock<caravel_cel::Value>; 4],
 }
 
-impl Objects {
+impl NewAndOld {
     pub(super) fn new(resource_type: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
         Arc::new(Self {
             resource_type,
@@ -101,7 +101,7 @@ impl NameAndLabels {
         }
     }
 
-    pub(super) fn of_json(request: &Request<'_>, objects: &Objects) -> Self {
+    pub(super) fn of_json(request: &Request<'_>, objects: &NewAndOld) -> Self {
         let labels = |meta: &Value| {
             let labels = meta["labels"].as_object().into_iter().flatten();
             labels
@@ -272,7 +272,7 @@ impl<'a> Request<'a> {
     }
 
     /// An AdmissionRequest without its uid and its objects.
-    pub(super) fn attributes(&self, objects: &Objects) -> Value {
+    pub(super) fn attributes(&self, objects: &NewAndOld) -> Value {
         let kind = |resource_type: &ResourceType| {
             let (group, version, kind) = self.kind(resource_type);
             json!({"group": group, "version": version, "kind": kind})
@@ -308,7 +308,7 @@ impl<'a> Request<'a> {
     }
 
     /// A 403 error for this request, such as `pods "x" is forbidden: why`.
-    pub(super) fn forbidden(&self, objects: &Objects, why: &str) -> ApiError {
+    pub(super) fn forbidden(&self, objects: &NewAndOld, why: &str) -> ApiError {
         let (resource_type, meta) = (&self.target.version, &objects.new["metadata"]);
         let name = match self.name(meta["name"].as_str()) {
             "" => meta["generateName"].as_str().unwrap_or_default(),
@@ -323,7 +323,7 @@ impl<'a> Request<'a> {
         &self,
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
-    ) -> Result<Arc<Objects>, ApiError> {
+    ) -> Result<Arc<NewAndOld>, ApiError> {
         let resource_type = &self.target.version;
         let encode = |object: Option<&dyn Object>| match object {
             None => Ok(Value::Null),
@@ -341,7 +341,7 @@ impl<'a> Request<'a> {
             // A conversion by webhook does not use the argument `from`.
             old = self.convert(old, resource_type, resource_type).await?;
         }
-        Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
+        Ok(NewAndOld::new(resource_type.clone(), new, Arc::new(old)))
     }
 
     /// Decodes the mutated JSON. For a Scale, copies its replica count
@@ -400,9 +400,9 @@ impl<'a> Request<'a> {
     /// Converts both objects to another API version of their resource.
     pub(super) async fn in_version(
         &self,
-        objects: &Arc<Objects>,
+        objects: &Arc<NewAndOld>,
         resource_type: &ResourceTypeRef,
-    ) -> Result<Arc<Objects>, ApiError> {
+    ) -> Result<Arc<NewAndOld>, ApiError> {
         if objects.resource_type == *resource_type {
             return Ok(objects.clone());
         }
@@ -416,7 +416,7 @@ impl<'a> Request<'a> {
                 resource_type,
             )
             .await?;
-        Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
+        Ok(NewAndOld::new(resource_type.clone(), new, Arc::new(old)))
     }
 
     async fn convert(

@@ -2,7 +2,7 @@
 //! several webhooks deny the request, the error comes from the first one in configuration order.
 
 use super::configuration::{Phase, Webhook};
-use super::request::{Objects, Request};
+use super::request::{NewAndOld, Request};
 use super::{policy, webhook};
 use caravel_api::ApiError;
 use futures::StreamExt;
@@ -14,7 +14,7 @@ const MAX_CONCURRENT_CALLS: usize = 32;
 pub(super) async fn validate(
     request: &Request<'_>,
     phase: &Phase,
-    objects: &Arc<Objects>,
+    objects: &Arc<NewAndOld>,
 ) -> Result<(), ApiError> {
     policy::validation::validate(request, &phase.policies, objects).await?;
     let mut calls = Vec::new();
@@ -33,7 +33,7 @@ pub(super) async fn validate(
 async fn call(
     request: &Request<'_>,
     hook: &Webhook,
-    objects: Arc<Objects>,
+    objects: Arc<NewAndOld>,
     index: usize,
 ) -> Result<(), ApiError> {
     // The last argument names the call in audit annotations. Validation has only one round.

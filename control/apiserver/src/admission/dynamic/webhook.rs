@@ -2,15 +2,14 @@
 //! `apiserver/pkg/admission/plugin/webhook`.
 //!
 //! The caller first checks with `objects_if_matched` that the webhook applies, and then runs
-//! `call`. `Request` is the API request under admission, and `Objects` holds its new and its old
-//! object as JSON.
+//! `call`. `Request` is the API request under admission.
 
 pub(crate) mod health;
 mod response;
 
 use super::cel::{self, Scope};
 use super::configuration::Webhook;
-use super::request::{NameAndLabels, Objects, Request};
+use super::request::{NameAndLabels, NewAndOld, Request};
 use crate::encoding::version;
 use crate::outbound::webhook::{Client, review_version};
 use bytes::Bytes;
@@ -59,8 +58,8 @@ fn is_heartbeat(request: &Request<'_>) -> bool {
 pub(super) async fn objects_if_matched(
     request: &Request<'_>,
     hook: &Webhook,
-    objects: &Arc<Objects>,
-) -> Result<Option<Arc<Objects>>, ApiError> {
+    objects: &Arc<NewAndOld>,
+) -> Result<Option<Arc<NewAndOld>>, ApiError> {
     // Webhooks are also skipped for the API group that configures them, so that a broken webhook
     // can always be removed.
     if is_heartbeat(request)
@@ -97,7 +96,7 @@ pub(super) async fn objects_if_matched(
 pub(super) async fn call(
     request: &Request<'_>,
     hook: &Webhook,
-    objects: &Objects,
+    objects: &NewAndOld,
     position: &str,
 ) -> Result<Option<Value>, ApiError> {
     let started = Instant::now();
@@ -125,7 +124,7 @@ pub(super) async fn call(
 
 /// Calls the webhook. If a write is retried and would send the same AdmissionRequest, the earlier
 /// result is reused.
-async fn fetch_response(request: &Request<'_>, hook: &Webhook, objects: &Objects) -> Fetched {
+async fn fetch_response(request: &Request<'_>, hook: &Webhook, objects: &NewAndOld) -> Fetched {
     let admission_request = encode_admission_request(request, objects);
     // The memory address identifies the webhook.
     let cache_key = (std::ptr::from_ref(hook).addr(), admission_request.clone());
@@ -148,7 +147,7 @@ async fn fetch_response(request: &Request<'_>, hook: &Webhook, objects: &Objects
 }
 
 /// Encodes the AdmissionRequest without its `uid`, so that it is the same in a retry.
-fn encode_admission_request(request: &Request<'_>, objects: &Objects) -> Bytes {
+fn encode_admission_request(request: &Request<'_>, objects: &NewAndOld) -> Bytes {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct AdmissionRequest<'a> {
@@ -203,7 +202,7 @@ async fn post(
 fn decide(
     request: &Request<'_>,
     hook: &Webhook,
-    objects: &Objects,
+    objects: &NewAndOld,
     response: Response,
 ) -> Result<Verdict, String> {
     let name = &hook.spec.name;
@@ -227,7 +226,7 @@ fn decide(
 fn apply_patch(
     request: &Request<'_>,
     name: &str,
-    objects: &Objects,
+    objects: &NewAndOld,
     patch: &[u8],
 ) -> Result<Verdict, String> {
     let rejected = |why: &str| {

@@ -37,7 +37,7 @@ static NODES_BY_ADDRESS: Index<Node> = Index::new(|node| {
 
 /// Indexes the Ingresses that Caravel's built-in Ingress controller serves.
 static BUILT_IN_INGRESSES: Index<Ingress> = Index::new(|ingress| {
-    Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
+    Vec::from_iter(caravel_ingress_rules::is_recorded_as_ours(ingress).then(|| CLASS.to_owned()))
 });
 
 /// Records in an annotation when each address was added. This also runs for status writes, because

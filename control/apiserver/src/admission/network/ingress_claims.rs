@@ -14,7 +14,9 @@
 use crate::admission::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
 use caravel_host::blocking;
-use caravel_ingress_rules::{Rules, Table, annotation_problems, budget, claims, is_ours, served};
+use caravel_ingress_rules::{
+    Rules, Table, annotation_problems, budget, claims, is_recorded_as_ours, served,
+};
 use caravel_ingress_rules::{extras, is_served, record_alias};
 use caravel_store::{Entry, View};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -61,7 +63,7 @@ pub(crate) fn record(
     let find_class = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
     // `is_served` tells whether the built-in controller serves a class.
     record_alias(ingress, |name| is_served(name, find_class).unwrap_or(false));
-    if !is_ours(ingress) {
+    if !is_recorded_as_ours(ingress) {
         // The Ingress belongs to another controller, so these calls remove the annotations.
         let (no_rule_limit, extras_of_others) = (None, 0);
         served::record(ingress, no_rule_limit);

@@ -55,7 +55,7 @@ impl ServiceRange {
 
     /// Picks a random free address. The lowest addresses (at most 256) are left for Services that
     /// request a specific one, and are used only when the rest is full.
-    pub(crate) fn free(self, snapshot: &Snapshot) -> Option<IpAddr> {
+    pub(crate) fn pick_free_address(self, snapshot: &Snapshot) -> Option<IpAddr> {
         let reserved_end = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
         let start = caravel_host::random::range(reserved_end..self.end());
         (start..self.end())

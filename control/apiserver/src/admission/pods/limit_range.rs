@@ -7,7 +7,7 @@
 use super::growth;
 use crate::admission::{Admission, New, Old};
 use caravel_api::ApiError;
-use caravel_pod::resources::{self, ResourceList, limited, read, requested};
+use caravel_pod::resources::{self, ResourceList, parse_limits, parse_requests, read};
 use caravel_pod::spec::containers;
 use caravel_registry::policy::usage::claimed;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod};
@@ -103,8 +103,8 @@ pub(crate) fn enforce(
                     for declared in containers(spec).map(|container| container.resources.as_ref()) {
                         check(
                             &item,
-                            &requested(declared),
-                            Some(&limited(declared)),
+                            &parse_requests(declared),
+                            Some(&parse_limits(declared)),
                             &mut violations,
                         );
                     }

@@ -98,7 +98,7 @@ fn contradicts_class(write: &Admission<'_>, what: &str, computed: &str) -> ApiEr
 }
 
 /// Refuses a second default class, and the deletion of a system class.
-pub(crate) fn classes(
+pub(crate) fn validate_class_write(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     _: Old<'_>,

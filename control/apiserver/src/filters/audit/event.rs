@@ -151,7 +151,7 @@ impl Event {
         }
     }
 
-    pub(super) fn user(&mut self, user: &UserInfo) {
+    pub(super) fn set_user(&mut self, user: &UserInfo) {
         self.user = user.clone();
     }
 
@@ -168,7 +168,7 @@ impl Event {
             .insert("authorization.k8s.io/reason".into(), truncate(reason));
     }
 
-    pub(super) fn outcome(&mut self, code: u16, outcome: &Outcome) {
+    pub(super) fn set_outcome(&mut self, code: u16, outcome: &Outcome) {
         let mut status = ResponseStatus {
             code,
             ..ResponseStatus::default()
@@ -184,7 +184,7 @@ impl Event {
     }
 
     /// Marks the event as lacking a request or response body that its audit level requires.
-    pub(super) fn truncated(&mut self) {
+    pub(super) fn mark_truncated(&mut self) {
         self.annotations
             .insert("audit.k8s.io/truncated".into(), "true".to_owned());
     }
@@ -277,10 +277,10 @@ mod tests {
                 ("x-forwarded-for", "198.51.100.1, nonsense"),
             ],
         );
-        audit_event.user(&UserInfo::new("joe", &["dev"]));
+        audit_event.set_user(&UserInfo::new("joe", &["dev"]));
         audit_event.impersonates(&UserInfo::new("ann", &[]));
         audit_event.record_decision(false, "no rule");
-        audit_event.outcome(
+        audit_event.set_outcome(
             403,
             &Outcome::Failed(Box::new(ApiError::new(403, "Forbidden", "no"))),
         );
@@ -316,7 +316,7 @@ mod tests {
             &uri,
             &[("user-agent", &long), ("x-forwarded-for", &hops)],
         );
-        audit_event.outcome(
+        audit_event.set_outcome(
             404,
             &Outcome::Failed(Box::new(ApiError::new(404, "NotFound", long))),
         );

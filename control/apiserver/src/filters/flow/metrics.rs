@@ -100,7 +100,7 @@ impl Metrics {
     }
 
     /// Sets a priority level's nominal concurrency limit.
-    pub(super) fn nominal(&self, level: &str, seats: usize) {
+    pub(super) fn set_nominal_seats(&self, level: &str, seats: usize) {
         self.nominal
             .with_label_values(&[level])
             .set(i64::try_from(seats).unwrap_or(i64::MAX));

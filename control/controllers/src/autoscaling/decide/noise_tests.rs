@@ -75,7 +75,7 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
         );
         if let Some(Rescale { from, to, .. }) = decision.rescale {
             // `memory` is the state that the autoscaler keeps between evaluations.
-            memory.changed(at, to - from);
+            memory.record_rescale(at, to - from);
             replicas = to;
             changes.push((tick, to));
         }

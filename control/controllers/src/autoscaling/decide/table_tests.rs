@@ -213,7 +213,7 @@ fn initial_memory(spec_replicas: i32, options: &mut RowOptions<'_>) -> Memory {
         memory.recommend(at, replicas);
     }
     for (at, by) in history(options.take_value("changed").unwrap_or("")) {
-        memory.changed(at, by);
+        memory.record_rescale(at, by);
     }
     if options.take_flag("new") {
         return Memory::begin(None, spec_replicas, FIRST_EVALUATION, now());

@@ -16,7 +16,7 @@ use std::time::Duration;
 use caravel_api::{Kind as _, Meta, ObjectName, Selector};
 use caravel_gateway::config::{Config, KEY};
 use caravel_ingress_rules::traffic::LOAD_PERIOD;
-use caravel_ingress_rules::{gateways, is_ours};
+use caravel_ingress_rules::{gateways, is_recorded_as_ours};
 use caravel_store::{Entry, Index, Snapshot};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
@@ -43,7 +43,11 @@ static BY_OBJECT: Index<HorizontalPodAutoscaler> = Index::new(|hpa| {
 
 /// Indexes the Ingresses of the built-in controller by the names of their backend Services.
 static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
-    let Some(spec) = ingress.spec.as_ref().filter(|_| is_ours(ingress)) else {
+    let Some(spec) = ingress
+        .spec
+        .as_ref()
+        .filter(|_| is_recorded_as_ours(ingress))
+    else {
         return Vec::new();
     };
     let paths = spec

@@ -25,7 +25,7 @@ fn memory(recommended: &[(u64, i32)], changes: &[(u64, i32)]) -> Memory {
         memory.recommend(NOW - Duration::from_secs(*ago), *replicas);
     }
     for (ago, by) in changes {
-        memory.changed(NOW - Duration::from_secs(*ago), *by);
+        memory.record_rescale(NOW - Duration::from_secs(*ago), *by);
     }
     memory
 }

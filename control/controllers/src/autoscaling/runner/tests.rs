@@ -50,7 +50,7 @@ pub(super) async fn fixture(objects: &[String]) -> Fixture {
 impl Fixture {
     fn start(store: Store, api: Arc<FakeApi>) -> Self {
         let signals = Arc::<Signals>::default();
-        let autoscaler = Autoscaler {
+        let autoscaler = AutoscalerController {
             store: store.clone(),
             executor: Arc::new(FakeExecutor::new(store.clone())),
             api: api.clone(),
@@ -281,7 +281,7 @@ async fn autoscalers_of_two_targets_conflict_only_over_a_common_pod() {
 async fn the_aborted_tasks_of_an_old_leadership_do_not_clear_the_state_of_the_next() {
     let (store, executor) = cluster(&[TARGET.to_owned()]).await;
     let signals = Arc::<Signals>::default();
-    let old = Autoscaler {
+    let old = AutoscalerController {
         store: store.clone(),
         executor: Arc::new(FakeExecutor::new(store.clone())),
         api: FakeApi::new(store.clone(), executor),

@@ -68,7 +68,7 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         namespace: String,
         object: Payload,
-        note: Option<WriteEvents>,
+        events: Option<WriteEvents>,
     },
     /// `object` carries the resourceVersion it was read at.
     Update {
@@ -85,7 +85,7 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         name: ObjectName,
         how: Deletion,
-        note: Option<WriteEvents>,
+        events: Option<WriteEvents>,
     },
     /// Writes a CertificateSigningRequest's conditions (`approval`).
     Approve { name: ObjectName, object: Value },
@@ -173,7 +173,7 @@ impl Action {
             resource_type: K::resource_type().into(),
             namespace,
             object: Payload::of(object),
-            note: None,
+            events: None,
         }
     }
 
@@ -210,7 +210,7 @@ impl Action {
                 uid,
                 ..Deletion::default()
             },
-            note: None,
+            events: None,
         }
     }
 
@@ -224,8 +224,8 @@ impl Action {
     /// Attaches the Events that report the result of a create or a delete. Other actions are left
     /// unchanged.
     pub fn with_events(mut self, with: WriteEvents) -> Self {
-        if let Action::Create { note, .. } | Action::Delete { note, .. } = &mut self {
-            *note = Some(with);
+        if let Action::Create { events, .. } | Action::Delete { events, .. } = &mut self {
+            *events = Some(with);
         }
         self
     }

@@ -236,8 +236,8 @@ impl Execution<'_> {
                 self.emit(record);
                 return Ok(None);
             }
-            Action::Create { ref mut note, .. } | Action::Delete { ref mut note, .. } => {
-                note.take()
+            Action::Create { ref mut events, .. } | Action::Delete { ref mut events, .. } => {
+                events.take()
             }
             _ => None,
         };
@@ -356,7 +356,7 @@ mod tests {
             resource_type: resource_type.into(),
             namespace: "a".to_owned(),
             object: object.into(),
-            note: None,
+            events: None,
         }
         .with_events(note)
     }

@@ -16,7 +16,7 @@ use caravel_api::storage::annotation;
 use caravel_api::{KeyRange, key};
 use caravel_gateway::config::{self, Mode};
 use caravel_ingress_rules::acme;
-use caravel_net::balancer::granted_ports;
+use caravel_net::balancer::exclusive_ports;
 use caravel_store::{Entry, Index};
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use serde::Deserialize as _;
@@ -66,7 +66,7 @@ pub fn has_port_alone(cluster: &Cluster) -> bool {
         shared_ports::may_share(&service)
             // The Service requests no specific load balancer address.
             && annotation(&service.metadata, service::REQUESTED).is_none()
-            && granted_ports(&service).contains(&caravel_net::Port::tcp(HTTP))
+            && exclusive_ports(&service).contains(&caravel_net::Port::tcp(HTTP))
     })
 }
 
@@ -191,7 +191,7 @@ fn challenge_proxy(
     };
     let uses_node_addresses = || {
         let service = cluster.get::<Service>(&service::name(&gateway.name()));
-        matches!(service, Ok(Some(service)) if !granted_ports(&service).is_empty())
+        matches!(service, Ok(Some(service)) if !exclusive_ports(&service).is_empty())
     };
     if gateway.spec.listeners.iter().any(is_tls_on_port_80) {
         Err("HTTP-01 needs plain HTTP on port 80, where the Gateway has a TLS listener")

@@ -14,7 +14,7 @@ use caravel_api::{Kind as _, ObjectName};
 use caravel_gateway::config::Config;
 use caravel_ingress_rules::Table;
 use caravel_ingress_rules::shared_ports::Owner;
-use caravel_net::balancer::{addresses, granted_ports};
+use caravel_net::balancer::{addresses, exclusive_ports};
 use caravel_store::{Entry, View};
 use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
@@ -156,7 +156,7 @@ fn may_share_address(cluster: &Cluster, gateway: &ObjectName) -> bool {
         return true;
     };
     let has_address = addresses(&service).next().is_some();
-    !has_address || !granted_ports(&service).is_empty()
+    !has_address || !exclusive_ports(&service).is_empty()
 }
 
 fn namespaces_of(gateways: &[ObjectName], source: &ObjectName) -> Vec<String> {

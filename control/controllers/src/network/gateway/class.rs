@@ -68,7 +68,7 @@ fn create(cluster: &Cluster) -> Option<Action> {
         resource_type,
         namespace: String::new(),
         object: object.into(),
-        note: None,
+        events: None,
     })
 }
 

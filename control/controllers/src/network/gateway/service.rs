@@ -185,7 +185,7 @@ impl<'a> GatewayService<'a> {
         let Some(service) = self.service.as_deref() else {
             return false;
         };
-        let exclusive_ports = balancer::granted_ports(service);
+        let exclusive_ports = balancer::exclusive_ports(service);
         !exclusive_ports.is_disjoint(&self.held_ports())
     }
 
@@ -258,7 +258,7 @@ impl<'a> GatewayService<'a> {
 
     /// Writes the EndpointSlices, which list the nodes that are selected to run the proxy.
     fn reconcile_slices(&self, service: &Service) -> Result<Vec<Action>, Undecodable> {
-        let selector = ingress::selector(self.cluster).unwrap_or_else(Selector::nothing);
+        let selector = ingress::proxy_node_selector(self.cluster).unwrap_or_else(Selector::nothing);
         let all_nodes = self.cluster.view::<Summaries<ProxyNode>>();
         let selected_nodes = all_nodes
             .iter()

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use caravel_ingress_rules::{
-    MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, auth_users, is_ours, secret_names,
+    MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, auth_users, is_recorded_as_ours, secret_names,
 };
 use caravel_store::{Entry, View};
 use imbl::{OrdMap, OrdSet};
@@ -33,7 +33,7 @@ impl NamedSecrets {
         let Some(ingress) = entry
             .decode::<Ingress>()
             .ok()
-            .filter(|ingress| is_ours(ingress))
+            .filter(|ingress| is_recorded_as_ours(ingress))
         else {
             return;
         };

@@ -106,8 +106,7 @@ async fn a_change_enqueues_every_ingress_whose_problems_it_changes() {
         let after = store.snapshot();
         let text = |field: &str| object["metadata"][field].as_str().unwrap();
         let key = Ingress::resource_type().key(text("namespace"), text("name"));
-        // `of_ingress` returns the keys that the controller enqueues for this change.
-        let enqueued = of_ingress(&Changed {
+        let enqueued = affected_by_ingress(&Changed {
             entry: &after.entry(&key).unwrap(),
             previous: before.entry(&key).as_ref(),
             deleted: false,

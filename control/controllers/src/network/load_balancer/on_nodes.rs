@@ -2,7 +2,7 @@
 //! addresses can serve only one Service, and stays with the Service that had it first. This module
 //! does no I/O.
 //!
-//! Nodes normally *translate* a Service's port to its endpoints with NAT (`Outcome::ports`).
+//! Nodes normally *translate* a Service's port to its endpoints with NAT (`Outcome::translated`).
 //!
 //! Ports 80 and 443 belong to the Ingress proxy while an Ingress exists, but one Gateway's Service
 //! can *share* each of them (`Outcome::shared`). Nodes do not translate a shared port, and the
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use caravel_api::time;
-use caravel_net::balancer::{self, Mode, granted_ports};
+use caravel_net::balancer::{self, Mode, exclusive_ports};
 use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Family, Port};
 use jiff::Timestamp;
@@ -68,14 +68,14 @@ pub(super) fn assign(
             None => choose_addresses(request, &usable),
         };
         // A Service keeps its old ports in any case, but gets new ones only with an address.
-        outcome.ports = kept.translated;
+        outcome.translated = kept.translated;
         outcome.shared = kept.shared;
         if !outcome.addresses.is_empty() {
             assigned.shared.extend(newly_shared.iter().copied());
             outcome.shared.extend(newly_shared);
-            outcome.ports.extend(&request.ports - &outcome.shared);
+            outcome.translated.extend(&request.ports - &outcome.shared);
         }
-        assigned.add_translated(request, &outcome.ports);
+        assigned.add_translated(request, &outcome.translated);
         outcomes.push(outcome);
     }
     outcomes
@@ -105,7 +105,7 @@ impl AssignedPorts {
     /// Gives a Service the ports that its status lists and that it still wants, unless an older
     /// Service has them.
     fn keep_listed_ports(&mut self, config: &LoadBalancer, request: &Request) -> KeptPorts {
-        let mut translated = &granted_ports(&request.service) & &request.ports;
+        let mut translated = &exclusive_ports(&request.service) & &request.ports;
         translated.retain(|port| {
             reserved_for(config, request, *port).is_none() && !self.is_translated(request, *port)
         });
@@ -168,7 +168,7 @@ pub(super) fn hand_over(
     outcome: &mut Outcome,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    if outcome.ports.is_disjoint(&outcome.shared) {
+    if outcome.translated.is_disjoint(&outcome.shared) {
         return None;
     }
     // The handover begins when the shared ports are written to the Service's status condition.
@@ -181,7 +181,7 @@ pub(super) fn hand_over(
     if now < end {
         return Some(end);
     }
-    outcome.ports = &outcome.ports - &outcome.shared;
+    outcome.translated = &outcome.translated - &outcome.shared;
     None
 }
 
@@ -213,7 +213,7 @@ fn choose_addresses(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         Ok(requested) if request.is_at_ingress_address => Outcome {
             mode: Mode::Nodes,
             addresses: requested.clone(),
-            ports: BTreeSet::new(),
+            translated: BTreeSet::new(),
             shared: BTreeSet::new(),
             problem: None,
         },
@@ -272,7 +272,7 @@ fn choose_node_addresses(
     Outcome {
         mode: Mode::Nodes,
         addresses,
-        ports: BTreeSet::new(),
+        translated: BTreeSet::new(),
         shared: BTreeSet::new(),
         problem,
     }

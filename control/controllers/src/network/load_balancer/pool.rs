@@ -128,7 +128,7 @@ impl<'a> Allocator<'a> {
         }
         Outcome {
             mode: Mode::Pool,
-            ports: BTreeSet::new(),
+            translated: BTreeSet::new(),
             shared: BTreeSet::new(),
             addresses,
             problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),

@@ -54,7 +54,7 @@ pub(super) struct Outcome {
     pub addresses: Vec<IpAddr>,
     /// The ports that the Service has exclusively on the nodes' addresses. The Service keeps these
     /// ports even while no node can serve it.
-    pub ports: BTreeSet<Port>,
+    pub translated: BTreeSet<Port>,
     /// The ports on which the proxy serves the Service together with the Ingresses. The Service
     /// keeps these ports too while no node can serve it.
     pub shared: BTreeSet<Port>,
@@ -67,7 +67,7 @@ impl Outcome {
         Self {
             mode,
             addresses: Vec::new(),
-            ports: BTreeSet::new(),
+            translated: BTreeSet::new(),
             shared: BTreeSet::new(),
             problem: Some((reason, message)),
         }

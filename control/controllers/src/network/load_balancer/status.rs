@@ -100,7 +100,7 @@ pub(super) fn contested_until(
     let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
     let is_unchanged = balancer::ingress(service).is_empty()
         && balancer::addresses(service).eq(outcome.addresses.iter().copied())
-        && balancer::granted_ports(service) == outcome.ports
+        && balancer::exclusive_ports(service) == outcome.translated
         && balancer::shared_ports(service) == outcome.shared;
     let seconds = if has_metallb_crd && is_unchanged {
         METALLB_CONTEST_SECONDS
@@ -200,9 +200,7 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
 
 fn condition_message(ingress: &[LoadBalancerIngress], outcome: &Outcome) -> String {
     let mut message = address_sentence(ingress);
-    // `shared` has the ports that the Service shares with Ingresses, and `ports` has its exclusive
-    // ones.
-    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.ports)] {
+    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.translated)] {
         if !ports.is_empty() {
             let ports = Vec::from_iter(ports.iter().map(ToString::to_string));
             message = format!("{message}{label}{}.", ports.join(", "));

@@ -123,7 +123,7 @@ fn desired_replicas(cluster: &Cluster, workload: &Entry) -> Result<i32, String> 
     let desired = match caravel_registry::replicas(resource_type) {
         Some(scale_fields) => {
             let object: Value = serde_json::from_slice(&workload.json).map_err(|_| unreadable())?;
-            scale_fields.wanted(&object).ok().flatten()
+            scale_fields.spec_replicas(&object).ok().flatten()
         }
         None => caravel_codec::splice::find(&workload.json, &["spec", "replicas"])
             .and_then(|json| serde_json::from_slice::<i64>(json).ok()),

@@ -158,8 +158,7 @@ impl Ledger {
     /// Reads the disks and volumes of all nodes. A pending claim is included if `is_counted` holds for it.
     pub fn read(cluster: &Cluster, is_counted: impl Fn(&PersistentVolumeClaim) -> bool) -> Ledger {
         let mut pending = VolumeTotals::default();
-        // `small` lists all objects of a kind that has only a few.
-        let classes = cluster.small::<StorageClass>(None);
+        let classes = cluster.list_small_kind::<StorageClass>(None);
         for class in classes.filter(|class| class.provisioner == LOCAL_PATH) {
             let claims = cluster.lookup(&PENDING, None, &name_of(&*class).name);
             for claim in decoded::<PersistentVolumeClaim, _>(claims) {

@@ -114,7 +114,7 @@ impl Strategy for CustomResourceDefinition {
         let at = FieldPath::Root.child("spec");
         let names_at = at.child("names");
         let (names, old_names) = (&self.spec.names, &old.spec.names);
-        let is_established = condition(old, "Established");
+        let is_established = is_condition_true(old, "Established");
         if is_established {
             errors.immutable(&at.child("scope"), &self.spec.scope, &old.spec.scope);
             errors.immutable(&names_at.child("kind"), &names.kind, &old_names.kind);
@@ -187,7 +187,7 @@ fn record_storage_version(definition: &mut CustomResourceDefinition) {
 }
 
 /// Whether the CRD's condition of this type is `True`.
-pub fn condition(definition: &CustomResourceDefinition, condition_type: &str) -> bool {
+pub fn is_condition_true(definition: &CustomResourceDefinition, condition_type: &str) -> bool {
     let status = definition.status.iter();
     status
         .flat_map(|status| status.conditions.iter().flatten())

@@ -4,9 +4,7 @@
 use caravel_api::{ApiError, KeyRange, Kind as _};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::UserInfo;
-use caravel_auth::join::{
-    self, DESCRIPTION as MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, Scope, StoredToken,
-};
+use caravel_auth::join::{self, MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, Scope, StoredToken};
 use caravel_rpc::cluster::v1::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, JoinRole, JoinToken,
 };
@@ -54,7 +52,7 @@ impl Tokens {
                 "description: more than {MAX_DESCRIPTION_BYTES} bytes"
             )));
         }
-        let expires = Some(expiry_time(super::now(), request.ttl_seconds));
+        let expires = Some(expiry_time(super::now_seconds(), request.ttl_seconds));
         // `token` is given to the user. `stored` has only a salted hash of the token's secret.
         let (token, stored) =
             join::create(&self.api.ca_hash(), scope, expires, &request.description);

@@ -12,7 +12,7 @@ pub(super) struct Clock {
     /// The time of the machine's wall clock.
     pub machine: SystemTime,
     /// The latest time that the server has seen, even if its wall clock has gone back since.
-    pub latest: SystemTime,
+    pub signing_time: SystemTime,
 }
 
 /// Returns the median of the clocks that are set. If the median agrees with this server's own
@@ -43,21 +43,21 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
     match nearest {
         Some(time) if agree(*time, own.machine) => own.machine,
         Some(time) => *time,
-        // No clock is set, so take the maximum of `latest`. Ignore the times that agree with this
+        // No clock is set, so take the maximum of `signing_time`. Ignore the times that agree with this
         // server's. Otherwise the servers would keep adopting each other's measurement errors, and
         // their time would drift ahead.
         None => all()
-            .map(|clock| clock.latest)
-            .filter(|latest| !agree(*latest, own.latest))
-            .fold(own.latest, SystemTime::max),
+            .map(|clock| clock.signing_time)
+            .filter(|signing_time| !agree(*signing_time, own.signing_time))
+            .fold(own.signing_time, SystemTime::max),
     }
 }
 
 /// Whether a majority of all `servers` confirms `time`. A peer confirms it if the peer's clock
-/// shows that time and has never shown a later time. This server may then lower its own `latest`.
+/// shows that time and has never shown a later time. This server may then lower its own `signing_time`.
 /// This server counts in `servers`, but does not confirm: of three servers, both peers must.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
-    let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.latest, time);
+    let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.signing_time, time);
     peers.iter().filter(confirms).count() > servers / 2
 }
 
@@ -74,9 +74,12 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(number * 86_400)
     }
 
-    fn clock((machine, latest): (u64, u64)) -> Clock {
-        let (machine, latest) = (day(machine), day(latest));
-        Clock { machine, latest }
+    fn clock((machine, signing_time): (u64, u64)) -> Clock {
+        let (machine, signing_time) = (day(machine), day(signing_time));
+        Clock {
+            machine,
+            signing_time,
+        }
     }
 
     #[test]
@@ -108,12 +111,12 @@ mod tests {
     fn if_no_clock_is_set_the_latest_time_seen_by_any_server_is_used() {
         let peers = [(1, TODAY), (1, TODAY - 90)].map(clock);
         let own = clock((1, TODAY - 30));
-        assert_eq!(time(own, &peers, own.latest), day(TODAY));
+        assert_eq!(time(own, &peers, own.signing_time), day(TODAY));
     }
 
     #[test]
     fn a_later_time_is_forgotten_only_if_a_majority_never_saw_it() {
-        // Each peer is `(machine, latest)`.
+        // Each peer is `(machine, signing_time)`.
         for (peers, confirmed) in [
             (&[(TODAY, TODAY), (TODAY, TODAY)][..], true),
             (&[(TODAY, TODAY), (TODAY, TODAY + 9)], false),

@@ -143,7 +143,7 @@ impl Client {
     fn sign(&self, method: Method, key: &str, query: &[(&str, &str)]) -> Result<Url> {
         let Credentials { id, secret, token } = &self.credentials;
         Ok(rusty_s3::signing::sign(
-            &caravel_host::clock::system().try_into()?,
+            &caravel_host::clock::trusted().try_into()?,
             method,
             self.bucket.join(key)?,
             id,

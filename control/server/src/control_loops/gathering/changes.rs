@@ -61,7 +61,11 @@ impl Listener for LoadChanges {
 
     /// Handles a node's response. Returning a callback (`AfterRound`) requests an extra scrape of
     /// all nodes. The callback runs when that scrape has finished.
-    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
+    fn consume_response(
+        &self,
+        node: &str,
+        response: &[u8],
+    ) -> Result<Option<AfterRound>, Unreadable> {
         let changes = Changes::parse(response).map_err(|error| Unreadable(error.to_string()))?;
         let snapshot = self.store.snapshot();
         // These Services can scale to zero, and have just had a request. `is_waiting` means that
@@ -78,7 +82,7 @@ impl Listener for LoadChanges {
         self.signals.busy_pods.report(node, busy.collect());
         // `changes.pods` are the pods whose CPU usage has risen. Store their new usage, and
         // evaluate their autoscalers.
-        self.usages.rose(node, &changes.pods);
+        self.usages.apply_rises(node, &changes.pods);
         for rise in &changes.pods {
             let pod = snapshot.entry(&Pod::resource_type().key(&rise.namespace, &rise.name));
             if let Some(pod) = pod.filter(|pod| pod.meta.node.as_deref() == Some(node)) {

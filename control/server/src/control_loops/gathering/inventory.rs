@@ -3,7 +3,7 @@
 
 use caravel_adapter::Inventory;
 use caravel_api::{Kind, Meta, ObjectName};
-use caravel_ingress_rules::is_ours;
+use caravel_ingress_rules::is_recorded_as_ours;
 use caravel_store::{Index, Store};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::networking::v1::Ingress;
@@ -18,7 +18,7 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// An index of the Ingresses that the built-in proxy serves. It lists all of them under one key,
 /// the empty string.
 static SERVED_INGRESSES: Index<Ingress> =
-    Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
+    Index::new(|ingress| Vec::from_iter(is_recorded_as_ours(ingress).then(String::new)));
 
 pub(super) struct StoreInventory {
     pub store: Store,

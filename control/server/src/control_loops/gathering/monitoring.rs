@@ -62,8 +62,7 @@ impl Monitoring {
             Err(error) => return tracing::error!(%error, "monitors were not matched with pods"),
         };
         self.monitors = monitors;
-        // `pages` holds the scrape targets of each node.
-        caravel_host::blocking(|| nodes.monitor(selection.pages));
+        caravel_host::blocking(|| nodes.monitor(selection.targets_by_node));
         // Rebuild `reported`, so that findings that no longer occur are forgotten.
         let reported_before = std::mem::take(&mut self.reported);
         for (monitor_ref, finding) in selection.findings {

@@ -161,7 +161,7 @@ pub(super) async fn back_up(
             if read.is_some_and(|read| read.subset == rotation::ALL) {
                 status.damage = None;
             }
-            status.record(volume);
+            status.write_to(volume);
         })
         .await
 }
@@ -212,7 +212,7 @@ pub(super) async fn verify(
             if let Some(last) = &last {
                 let mut status = set_last_backup(volume, last);
                 status.damage = None;
-                status.record(volume);
+                status.write_to(volume);
             }
         })
         .await
@@ -247,7 +247,7 @@ fn time_as_last_backup(
 }
 
 /// Annotates the volume with the time of its last backup. Returns the updated status, which the
-/// caller must store with `Status::record`.
+/// caller must store with `Status::write_to`.
 fn set_last_backup(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     let mut status = Status::of(volume);
     // The old status does not apply if it describes another repository.
@@ -292,7 +292,7 @@ pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, e
         status.failure = Some(Failure { since, message });
     }
     status.is_in_doubt = true;
-    status.record(volume);
+    status.write_to(volume);
 }
 
 /// Has `node` list the backups, and stores the list in the record. If the last backup is missing
@@ -344,7 +344,7 @@ pub(super) async fn list(
                     lost.id
                 ));
                 status.is_in_doubt = true;
-                status.record(volume);
+                status.write_to(volume);
             }
         })
         .await

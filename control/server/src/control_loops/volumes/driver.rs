@@ -194,7 +194,7 @@ async fn switch(
                 .path
                 .clone_from(&copy.path);
             spec.node_affinity.get_or_insert_default().required =
-                Some(local_path::only(&node, &operation.node));
+                Some(local_path::node_affinity(&node, &operation.node));
             annotate(&mut volume.metadata, ON_NODE, &operation.node);
             annotate(
                 &mut volume.metadata,

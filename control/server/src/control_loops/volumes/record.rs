@@ -73,7 +73,7 @@ impl Record {
             operation.message = shortened(message).to_owned();
             operation.updated = Some(time::now());
             // Store the operation in the volume's annotation.
-            operation.record(&mut volume);
+            operation.write_to(&mut volume);
             // Create the Event before the write, because this task is aborted as soon as the record
             // says that the operation has finished. The Event's name is fixed, so a retry adds no
             // duplicate.

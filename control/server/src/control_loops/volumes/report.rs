@@ -32,8 +32,7 @@ pub(crate) struct ClaimReport {
 /// Reports on the bound PersistentVolumeClaims of the StorageClasses that have backups configured.
 pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
     let mut reports = Vec::new();
-    // `small` lists and decodes all objects of a kind. It is only for kinds with small objects.
-    for class in cluster.small::<StorageClass>(None) {
+    for class in cluster.list_small_kind::<StorageClass>(None) {
         let Ok(Some(policy)) = Policy::of(&class) else {
             continue;
         };
@@ -92,12 +91,14 @@ fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
 
 /// The names of the classes whose backup settings are invalid or have no effect.
 pub(crate) fn classes(cluster: &Cluster) -> Vec<(String, Reason)> {
-    let faulty = cluster.small::<StorageClass>(None).filter_map(|class| {
-        Some((
-            class.metadata.name().to_owned(),
-            fault_of_class(&class)?.reason,
-        ))
-    });
+    let faulty = cluster
+        .list_small_kind::<StorageClass>(None)
+        .filter_map(|class| {
+            Some((
+                class.metadata.name().to_owned(),
+                fault_of_class(&class)?.reason,
+            ))
+        });
     faulty.take(MAX_REPORTED).collect()
 }
 

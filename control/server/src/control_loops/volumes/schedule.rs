@@ -114,7 +114,7 @@ pub(super) fn due_backups(
         load.running += 1;
         load.namespaces.insert(claim.meta.namespace.clone());
         let mut volume = PersistentVolume::clone(volume);
-        Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
+        Operation::new(caravel_host::random::value(), Request::Backup, node).write_to(&mut volume);
         started.push(volume);
         if started.len() == MAX_PER_ROUND {
             break;
@@ -133,8 +133,7 @@ fn overdue_volumes(
 ) -> (Vec<Arc<PersistentVolume>>, Repositories) {
     let mut overdue = Vec::new();
     let mut repositories = Repositories::new();
-    // `small` lists all objects of a kind whose objects are small.
-    for class in cluster.small::<StorageClass>(None) {
+    for class in cluster.list_small_kind::<StorageClass>(None) {
         let (interval, repository) = match Policy::of(&class) {
             Ok(None) => continue,
             Ok(Some(policy)) => (policy.interval, Some(policy.repository)),
@@ -289,7 +288,7 @@ mod tests {
                     updated: Some(hour(updated)),
                     ..Operation::new(1, Request::Backup, "a")
                 }
-                .record(&mut volume);
+                .write_to(&mut volume);
             }
             let since = overdue_since(
                 &volume,

@@ -161,7 +161,7 @@ impl Fixture {
         };
         let operation = Operation::new(caravel_host::random::value(), request, "n");
         let mut volume = Box::new(PersistentVolume::clone(&read()));
-        operation.record(&mut volume);
+        operation.write_to(&mut volume);
         let api = self.server.api();
         let record = Record {
             store: api.store().clone(),

@@ -37,7 +37,7 @@ pub(super) struct Claim<'a> {
 #[derive(Default)]
 pub(super) struct InUse {
     /// Names and addresses of servers.
-    pub names: Vec<String>,
+    pub server_names: Vec<String>,
     /// Addresses that are on servers' interfaces.
     pub servers: Vec<IpAddr>,
     /// Other addresses at which servers are reached: SANs, and the external IPs of their Nodes.
@@ -49,7 +49,7 @@ pub(super) struct InUse {
     /// The Ready nodes, with their internal IPs.
     pub nodes: Vec<(String, Vec<IpAddr>)>,
     /// The Ready nodes, with their external IPs.
-    pub external: Vec<(String, Vec<IpAddr>)>,
+    pub node_external_ips: Vec<(String, Vec<IpAddr>)>,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,7 +107,7 @@ struct Origin {
 impl Origin {
     fn of(claim: &Claim<'_>, others: &InUse) -> Self {
         let address = claim.from.map(|from| from.to_canonical());
-        let is_servers_name = others.names.iter().any(|other| other == claim.node);
+        let is_servers_name = others.server_names.iter().any(|other| other == claim.node);
         let is_at_server = address.is_some_and(|from| {
             // The node on a server's machine may renew from the address of that server's router.
             let is_servers_node =
@@ -141,7 +141,7 @@ fn check_name(claim: &Claim<'_>, origin: &Origin, others: &InUse) -> Result<(), 
     if RESERVED.contains(&name) || ["svc", &svc, &pod, PEER_DOMAIN].into_iter().any(name_is_in) {
         return Err(Refusal::Reserved(name.to_owned()));
     }
-    if !origin.is_at_server && others.names.iter().any(|other| other == name) {
+    if !origin.is_at_server && others.server_names.iter().any(|other| other == name) {
         return Err(Refusal::ServersName(name.to_owned()));
     }
     // Taking a Ready node's name needs that node's certificate, or a request from its machine.
@@ -219,7 +219,7 @@ fn conflict(
     // Another node's external IP conflicts only with a claimed external IP. Any node can list any
     // external IP, which must not block the machine that really has that address.
     if is_external {
-        taken_among(&others.external)
+        taken_among(&others.node_external_ips)
     } else {
         None
     }
@@ -277,7 +277,7 @@ mod tests {
             aliases: vec![ip("192.0.2.1")],
             domain: "cluster.local".into(),
             nodes: vec![("n1".into(), vec![ip("10.0.0.2"), ip("192.0.2.3")])],
-            external: vec![("n1".into(), vec![ip("192.0.2.2")])],
+            node_external_ips: vec![("n1".into(), vec![ip("192.0.2.2")])],
             ..InUse::default()
         };
         let list = |text: &str| Vec::from_iter(text.split(' ').map(ip));
@@ -328,7 +328,7 @@ mod tests {
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn a_node_is_granted_only_its_own_name_and_address() {
         let others = InUse {
-            names: vec!["s1".into(), "api.example.com".into()],
+            server_names: vec!["s1".into(), "api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
             networks: vec![
                 "10.42.0.0/16".parse().unwrap(),

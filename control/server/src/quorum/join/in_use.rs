@@ -24,7 +24,11 @@ static BY_CLAIM: Index<Node> = Index::new(|node| {
     if !used_by_node.aliases.is_empty() {
         keys.push(CONTROL_PLANE.to_owned());
     }
-    for (name, addresses) in used_by_node.nodes.into_iter().chain(used_by_node.external) {
+    for (name, addresses) in used_by_node
+        .nodes
+        .into_iter()
+        .chain(used_by_node.node_external_ips)
+    {
         keys.push(name);
         keys.extend(addresses.iter().map(IpAddr::to_string));
     }
@@ -75,7 +79,9 @@ pub(super) fn add_node(in_use: &mut InUse, node: &Node) {
     if caravel_net::node::is_ready(node) {
         let name = node.metadata.name.clone().unwrap_or_default();
         in_use.nodes.push((name.clone(), addresses("InternalIP")));
-        in_use.external.push((name, addresses("ExternalIP")));
+        in_use
+            .node_external_ips
+            .push((name, addresses("ExternalIP")));
     }
 }
 
@@ -114,7 +120,7 @@ mod tests {
 
     fn cluster() -> InUse {
         let mut in_use = InUse {
-            names: vec!["s1".into(), "s2".into()],
+            server_names: vec!["s1".into(), "s2".into()],
             servers: vec![ip(S1), ip(S2)],
             aliases: vec![ip(S1_ROUTER)],
             domain: "cluster.local".into(),

@@ -52,7 +52,7 @@ impl Issuer for ClusterIssuer {
         let signed = self
             .join
             .authority
-            .sign_approved(&approved, clock::system(), lifetime);
+            .sign_approved(&approved, clock::trusted(), lifetime);
         signed.map_err(|error| error.to_string())
     }
 
@@ -105,7 +105,7 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
         }
     }
     for ip in &request.ips {
-        let is_other_nodes_external_ip = (in_use.external.iter())
+        let is_other_nodes_external_ip = (in_use.node_external_ips.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
         // `try_claim` returns an empty list for a loopback address. A join ignores such an
         // address, but a signing request with one is refused.
@@ -126,7 +126,7 @@ mod tests {
     fn a_serving_certificate_may_have_only_its_own_nodes_names_and_addresses() {
         let ip = |text: &str| text.parse().unwrap();
         let in_use = InUse {
-            names: vec!["api.example.com".into()],
+            server_names: vec!["api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
             networks: vec!["10.43.0.0/16".parse().unwrap()],
             domain: "cluster.local".into(),
@@ -135,7 +135,7 @@ mod tests {
                 ("b".into(), vec![ip("192.0.2.3")]),
             ],
             aliases: vec![ip("192.0.2.4")],
-            external: vec![("b".into(), vec![ip("192.0.2.5")])],
+            node_external_ips: vec![("b".into(), vec![ip("192.0.2.5")])],
         };
         let own = "a a.example.com 192.0.2.2 192.0.2.9";
         let foreign = "b api.example.com API.example.com *.example.com localhost kubernetes.default.svc kubernetes.default.svc. \

@@ -195,7 +195,7 @@ fn find_credentials(snapshot: &Snapshot, own_token: Option<&JoinToken>) -> Crede
         && !is_revoked(snapshot, token)
     {
         let (expires, description) = (None, "");
-        static_tokens.push(join::store(token, Scope::Any, expires, description));
+        static_tokens.push(join::to_stored(token, Scope::Any, expires, description));
     }
     let mut chosen_secret_keys = Vec::new();
     for (chosen_key, token) in secret_records::all(snapshot) {
@@ -302,7 +302,7 @@ mod tests {
         // There are more tokens than one transaction can delete. `stored` is a `server-token`.
         let ordinary = (0..MAX_CHANGES).map(|id| (id.to_string(), Scope::Node));
         for (id, scope) in ordinary.chain([("stored".into(), Scope::Any)]) {
-            let secret = join::store(&token(&id), scope, None, "").to_secret();
+            let secret = join::to_stored(&token(&id), scope, None, "").to_secret();
             let secret = Encoded::new(caravel_codec::to_vec(&secret.unwrap())).unwrap();
             let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&id));
             store.commit(Txn::create(key, secret)).await.unwrap();
@@ -326,7 +326,7 @@ mod tests {
     async fn a_revocation_deletes_the_chosen_secrets_and_remembers_their_hashes() {
         let store = Store::memory().await.unwrap();
         let chosen = JoinToken::from_setting("for nodes").unwrap();
-        let stored = join::store(&chosen, Scope::Node, None, "");
+        let stored = join::to_stored(&chosen, Scope::Node, None, "");
         secret_records::add(&store, &stored).await.unwrap();
         let (txns, response) = plan(&store.snapshot(), &request("a", true), None).unwrap();
         for txn in txns {

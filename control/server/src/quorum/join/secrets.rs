@@ -121,7 +121,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
         })
     };
     let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
-    // `config.token` is the setting `server-token`, and `config.join_token` is the setting `token`.
+    // `config.join_token` is the setting `token`.
     let for_all = match server_token::configured(config) {
         // `server-token` has an ID, so its short form becomes the secret.
         Some(token) => Some(ChosenSecret {
@@ -133,7 +133,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             scope: Scope::Any,
         }),
         // Use a bare `server-token`, or else `token`.
-        None => chosen("server-token", &config.token, Scope::Any)
+        None => chosen("server-token", &config.server_token, Scope::Any)
             .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
     for_nodes.into_iter().chain(for_all).collect()
@@ -159,7 +159,7 @@ pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
         if let Some((problem, remedy)) = obstacle(&snapshot, &secret) {
             Warning::notice(format!("{} {problem}", secret.setting), remedy).until_restart();
         } else {
-            let stored = join::store(&secret.token, secret.scope, None, "");
+            let stored = join::to_stored(&secret.token, secret.scope, None, "");
             secret_records::add(store, &stored).await?;
         }
     }
@@ -203,7 +203,7 @@ mod tests {
         };
         ServerConfig {
             agent_token: value("agent-token="),
-            token: value("server-token="),
+            server_token: value("server-token="),
             join_token: value("token="),
             ..ServerConfig::default()
         }
@@ -272,7 +272,7 @@ mod tests {
             let own = config("server-token=id:s");
             record(&store, &own).await.unwrap();
             let token = server_token::parse(current, &"0".repeat(64)).unwrap();
-            let stored = join::store(&token, Scope::Any, None, "");
+            let stored = join::to_stored(&token, Scope::Any, None, "");
             let stored = caravel_codec::to_vec(&stored.to_secret().unwrap());
             let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&token.id));
             let creation = Txn::create(key, Encoded::new(stored).unwrap());

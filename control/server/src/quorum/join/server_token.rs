@@ -9,7 +9,7 @@ use caravel_auth::join::JoinToken;
 /// Returns `server-token` unless it is a bare secret. An empty value is returned too, so that
 /// parsing reports it.
 pub(crate) fn with_id(config: &ServerConfig) -> Option<&str> {
-    let given = config.token.as_deref()?;
+    let given = config.server_token.as_deref()?;
     (given.is_empty() || given.starts_with("K10") || given.contains(':')).then_some(given)
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn parse(given: &str, ca_hash: &str) -> Result<JoinToken> {
 /// Parses `server-token` for callers that need only its ID and secret. A token in the short form
 /// gets a placeholder as its CA hash.
 pub(crate) fn configured(config: &ServerConfig) -> Option<JoinToken> {
-    parse(config.token.as_ref()?, &"0".repeat(64)).ok()
+    parse(config.server_token.as_ref()?, &"0".repeat(64)).ok()
 }
 
 #[cfg(test)]

@@ -139,7 +139,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     text.unwrap_or("unknown").to_owned()
 }
 
-fn failed(error: sled::Error) -> io::Error {
+fn to_io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
         sled::Error::Corruption { at, .. } => damaged(match at {
@@ -161,7 +161,7 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     let mut batch = Batch::default();
     let mut count = 0;
     for key in rows.keys().take(limit) {
-        let key = key.map_err(failed)?;
+        let key = key.map_err(to_io_error)?;
         // An earlier release wrote rows with very long keys. A batch would keep all of those keys
         // in memory.
         if key.len() > PIECE_BYTES {
@@ -244,7 +244,7 @@ impl Backend for SledBackend {
         catch_panic(|| {
             let mut records = BTreeMap::new();
             for row in self.meta.iter() {
-                let (name, record) = row.map_err(failed)?;
+                let (name, record) = row.map_err(to_io_error)?;
                 records.insert(String::from_utf8_lossy(&name).into_owned(), record.to_vec());
             }
             Ok(records)
@@ -283,7 +283,9 @@ impl Backend for SledBackend {
             let is_single_row = old_pieces.max(new_pieces) == 1;
             if !is_atomic && is_single_row {
                 match record {
-                    Some(record) => state.tree.insert(row, pieces::first(new_pieces, &record))?,
+                    Some(record) => state
+                        .tree
+                        .insert(row, pieces::first_with_header(new_pieces, &record))?,
                     None => state.tree.remove(row)?,
                 }
                 self.disk.count_write(take(&mut pending_bytes))?;
@@ -414,7 +416,7 @@ impl Backend for SledBackend {
         if done {
             self.states.remove(&generation);
             let name = state_name(generation);
-            self.disk.db.drop_tree(name).map_err(failed)?;
+            self.disk.db.drop_tree(name).map_err(to_io_error)?;
         }
         self.sync()?;
         Ok(done)

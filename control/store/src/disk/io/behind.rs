@@ -98,7 +98,7 @@ impl Behind {
         behind
     }
 
-    pub fn commit(&mut self, id: LogId) {
+    pub fn note_commit_index(&mut self, id: LogId) {
         let since = self.committed.map_or_else(Instant::now, |(_, since)| since);
         self.committed = Some((id, since));
     }
@@ -131,7 +131,7 @@ impl Behind {
     }
 
     /// The time until work is due, or `None` if nothing is pending.
-    pub fn wait(&self) -> Option<Duration> {
+    pub fn due_in(&self) -> Option<Duration> {
         self.objects_due_in()
             .into_iter()
             .chain(self.commit_index_due_in())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use caravel_api::Key;
 
-use super::{Done, Reply, STEP_RECORDS, Writer};
+use super::{Ack, Reply, STEP_RECORDS, Writer};
 use crate::disk::backend::ObjectWrite;
 use crate::disk::record::{self, Applied, names};
 use crate::objects::state::State;
@@ -62,13 +62,13 @@ impl Writer {
         self.put_meta(names::GENERATION, &record::number(install.generation))?;
         self.flush()?;
         // The old generation is deleted later.
-        self.stale
+        self.obsolete_generations
             .push(std::mem::replace(&mut self.generation, install.generation));
         // Reset the write-behind state, because the disk is now complete up to the snapshot.
         self.replace_behind(install.applied.log_id)?;
         // Restart any running re-encryption: the key may have changed during the installation.
         self.reencrypt_from_start();
-        Done::Reply(install.reply).send(Ok(()));
+        Ack::Reply(install.reply).send(Ok(()));
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use caravel_api::Key;
 
-use super::{Done, Reply, Writer};
+use super::{Ack, Reply, Writer};
 use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::disk::keys::KeyError;
 
@@ -25,14 +25,14 @@ pub(crate) struct OldRecords {
     /// Log records below this index may have an older key. It is 0 if there are none.
     pub log_below: u64,
     /// The position of the scan that re-encrypts objects and metadata, or `None` if none is needed.
-    pub state: Option<ScanPosition>,
+    pub scan: Option<ScanPosition>,
 }
 
 impl OldRecords {
     /// Schedules the scan if a record outside the log was found to have an older key.
     pub fn reencrypt_if(&mut self, is_old: bool) {
-        if is_old && self.state.is_none() {
-            self.state = Some(ScanPosition::default());
+        if is_old && self.scan.is_none() {
+            self.scan = Some(ScanPosition::default());
         }
     }
 }
@@ -47,26 +47,26 @@ impl Writer {
         &mut self,
         id: u32,
         reply: Reply<Result<(), KeyError>>,
-        done: &mut Vec<Done>,
+        done: &mut Vec<Ack>,
     ) -> io::Result<()> {
         // The pending log records were encrypted with the old key.
         self.write_log()?;
         let chosen = self.encryptor.choose(id);
         if chosen.is_ok() {
-            self.old.log_below = self.log_end;
-            self.old.state = Some(ScanPosition::default());
+            self.old_key_records.log_below = self.log_end;
+            self.old_key_records.scan = Some(ScanPosition::default());
             self.publish_old_records();
             tracing::info!(key = id, "re-encrypting records with a new key");
         }
-        done.push(Done::Chosen(chosen, reply));
+        done.push(Ack::KeySwitch(chosen, reply));
         Ok(())
     }
 
     /// Restarts a running scan after a snapshot was installed, because the key may have changed
     /// while the snapshot's objects were being written.
     pub(super) fn reencrypt_from_start(&mut self) {
-        if self.old.state.is_some() {
-            self.old.state = Some(ScanPosition::default());
+        if self.old_key_records.scan.is_some() {
+            self.old_key_records.scan = Some(ScanPosition::default());
         }
     }
 
@@ -78,7 +78,7 @@ impl Writer {
             return Ok(());
         }
         // Taking the position ends the scan, unless a new position is stored below.
-        let Some(ScanPosition(after)) = self.old.state.take() else {
+        let Some(ScanPosition(after)) = self.old_key_records.scan.take() else {
             return Ok(());
         };
         let objects = self
@@ -89,20 +89,21 @@ impl Writer {
         };
         let next_position = ScanPosition(Some(last.clone()));
         self.reencrypt_objects(objects)?;
-        self.old.state = Some(next_position);
+        self.old_key_records.scan = Some(next_position);
         Ok(())
     }
 
     /// Resets `log_below` once a purge has removed all old log records, or the log is empty.
     fn forget_old_log_if_purged(&mut self) -> io::Result<()> {
-        let had_old_log = self.old.log_below > 0;
+        let had_old_log = self.old_key_records.log_below > 0;
         let is_purge_finished = self.removing_below.is_none();
-        let is_old_log_gone = self.purged_below >= self.old.log_below || self.log_end == 0;
+        let is_old_log_gone =
+            self.purged_below >= self.old_key_records.log_below || self.log_end == 0;
         if had_old_log && is_purge_finished && is_old_log_gone {
             // The old key may be retired after this, so a power failure must not bring back the
             // purged records.
             self.flush()?;
-            self.old.log_below = 0;
+            self.old_key_records.log_below = 0;
             self.publish_old_records();
         }
         Ok(())
@@ -145,15 +146,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Copies `self.old` to the shared `Encryptor`, where other threads can read it.
+    /// Copies `self.old_key_records` to the shared `Encryptor`, where other threads can read it.
     pub(super) fn publish_old_records(&self) {
         let encryptor = &self.encryptor;
         encryptor
             .old_log_below
-            .store(self.old.log_below, Ordering::Relaxed);
+            .store(self.old_key_records.log_below, Ordering::Relaxed);
         encryptor
             .old_state
-            .store(self.old.state.is_some(), Ordering::Relaxed);
+            .store(self.old_key_records.scan.is_some(), Ordering::Relaxed);
     }
 }
 

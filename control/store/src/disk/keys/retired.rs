@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
-use super::{KEY, KeyError, RETIRED, key_bytes, make_dir, read_all, retired_path, write};
+use super::{KEY_BYTES, KeyError, RETIRED, key_bytes, make_dir, read_all, retired_path, write};
 
-/// A set of keys, each with its ID. `KEY` is the length of a key in bytes.
-pub type Keys = BTreeSet<(u32, [u8; KEY])>;
+/// A set of keys, each with its ID.
+pub type Keys = BTreeSet<(u32, [u8; KEY_BYTES])>;
 
 /// Every key in the keys directory `dir`, whether it is retired or not.
 ///
@@ -69,7 +69,7 @@ mod tests {
     fn keys_with_the_same_number_do_not_overwrite_each_other() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
-        let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY]);
+        let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY_BYTES]);
         assert_eq!(add(dir, &[(1, a)].into()).unwrap(), 1);
         // Install two active keys, of which ID 2 is current. Then retire ID 1.
         take_over(dir, &[(1, b), (2, c)].into(), 2).unwrap();

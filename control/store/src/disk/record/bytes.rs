@@ -120,8 +120,8 @@ impl Out {
             Change::Put { object, .. } => self.bytes(&object.json),
             Change::Splice { splice, .. } => {
                 // `head` and `tail` are the lengths of the old object's unchanged ends.
-                self.u32(splice.head as usize);
-                self.u32(splice.tail as usize);
+                self.u32(splice.prefix_len as usize);
+                self.u32(splice.suffix_len as usize);
                 self.bytes(&splice.middle);
             }
             Change::Delete { .. } | Change::Check { .. } => {}
@@ -278,8 +278,8 @@ impl<'a> In<'a> {
                     Expect::Any | Expect::Absent => return Err(RecordError::Malformed),
                 },
                 splice: Splice {
-                    head: self.number()?,
-                    tail: self.number()?,
+                    prefix_len: self.number()?,
+                    suffix_len: self.number()?,
                     middle: Bytes::copy_from_slice(self.bytes()?),
                 },
             },

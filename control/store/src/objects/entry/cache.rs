@@ -263,7 +263,7 @@ impl Cache {
         let cost = bytes.len() + OVERHEAD;
         if self.bytes + cost <= max {
             // `Held` counts the copy in the store's memory usage until its last reference is gone.
-            let copy = Held::bytes(Bytes::copy_from_slice(bytes));
+            let copy = Held::track(Bytes::copy_from_slice(bytes));
             self.add(entry, Form::Serialized(serialization), Arc::new(copy), cost);
         }
     }

@@ -51,7 +51,7 @@ fn check_change(change: &Change) -> Result<(), Excess> {
         Change::Put { object, .. } => object.json.len(),
         // A splice keeps `head` and `tail` bytes of the old object, and puts `middle` between them.
         Change::Splice { splice, .. } => {
-            splice.head as usize + splice.middle.len() + splice.tail as usize
+            splice.prefix_len as usize + splice.middle.len() + splice.suffix_len as usize
         }
         // These store nothing, so their keys count only towards the transaction's size.
         Change::Delete { .. } | Change::Check { .. } => return Ok(()),
@@ -144,8 +144,8 @@ mod tests {
             key: Key::from("k"),
             at: Revision(1),
             splice: Splice {
-                head: MAX_OBJECT as u32,
-                tail: 0,
+                prefix_len: MAX_OBJECT as u32,
+                suffix_len: 0,
                 middle: "m".into(),
             },
         };

@@ -7,7 +7,7 @@ use crate::cli::{AdminArgs, TokenCommand, TokenRole};
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::bootstrap_token::{self, BootstrapToken};
 use caravel_auth::join::{
-    self, DESCRIPTION as MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken,
+    self, MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken,
 };
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};

@@ -75,7 +75,7 @@ pub(super) struct AddressWatch {
     /// Whether `second_ip`, a dual-stack node's address of the other IP family, was detected.
     pub detects_second_ip: bool,
     /// The address with which the process started. The node returns to it if it is detected again.
-    pub first: IpAddr,
+    pub initial_address: IpAddr,
     pub interface: Option<String>,
     /// The URL of a server. The node's address is detected as the source address of the route to
     /// that server.
@@ -96,7 +96,7 @@ impl AddressWatch {
             || caravel_host::blocking(|| self.server_url.as_deref().and_then(resolve_url));
         let address_changed = wait_for_address_change(
             self.address,
-            self.first,
+            self.initial_address,
             self.interface.as_deref(),
             server_address,
         );

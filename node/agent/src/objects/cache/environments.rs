@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_volumes::Objects;
+use caravel_volumes::FetchedObjects;
 use parking_lot::Mutex;
 
 use super::{FetchError, is_outage};
@@ -17,7 +17,7 @@ pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The remembered objects, by pod UID and container name.
 #[derive(Default)]
-pub(super) struct Environments(Mutex<BTreeMap<(String, String), Objects>>);
+pub(super) struct Environments(Mutex<BTreeMap<(String, String), FetchedObjects>>);
 
 impl Environments {
     pub fn has(&self, uid: &str, container: &str) -> bool {
@@ -30,8 +30,8 @@ impl Environments {
         &self,
         uid: &str,
         container: &str,
-        fetched: Result<Objects, FetchError>,
-    ) -> Result<Objects, FetchError> {
+        fetched: Result<FetchedObjects, FetchError>,
+    ) -> Result<FetchedObjects, FetchError> {
         let key = key(uid, container);
         match fetched {
             Ok(objects) => {
@@ -58,8 +58,8 @@ mod tests {
 
     use super::*;
 
-    fn secrets(names: &[&str]) -> Result<Objects, FetchError> {
-        let mut objects = Objects::default();
+    fn secrets(names: &[&str]) -> Result<FetchedObjects, FetchError> {
+        let mut objects = FetchedObjects::default();
         let all = names
             .iter()
             .map(|name| ((*name).to_owned(), Default::default()));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     /// A failed fetch. Without a status code, no server responded.
-    fn failure(code: Option<u16>) -> Result<Objects, FetchError> {
+    fn failure(code: Option<u16>) -> Result<FetchedObjects, FetchError> {
         let source = match code {
             Some(code) => kube::Error::Api(serde_json::from_value(json!({"code": code})).unwrap()),
             None => kube::Error::Service("no response".into()),

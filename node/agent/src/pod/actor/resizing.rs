@@ -15,7 +15,7 @@ const RETRY: SignedDuration = SignedDuration::from_secs(2);
 impl Actor {
     pub(super) fn resize(&mut self) {
         let Some(spec) = &self.pod.spec else { return };
-        let change = Box::new(resize::change(spec, &self.observed));
+        let change = Box::new(resize::plan_change(spec, &self.observed));
         self.observed.resize.stage = Stage::InProgress;
         let uid = self.uid().to_owned();
         self.spawn(move |executors, _| async move {

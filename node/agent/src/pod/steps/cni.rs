@@ -136,8 +136,9 @@ impl CniPlugins {
         cgroup: &str,
     ) -> Result<Attached, CniError> {
         let addresses = self.add(pod, (netns, cgroup), None).await?;
-        let attached = caravel_network_sync::attached(&addresses, self.settings.cluster_cidr)
-            .ok_or(CniError::NoAddress)?;
+        let attached =
+            caravel_network_sync::primary_and_secondary(&addresses, self.settings.cluster_cidr)
+                .ok_or(CniError::NoAddress)?;
         // Refuse a network on which the built-in NetworkPolicy could not be enforced.
         self.cni.check_families(&addresses)?;
         self.cni.check_datapath(pod, netns).await?;

@@ -42,7 +42,7 @@ impl SandboxNetwork {
     pub fn new(settings: Arc<Settings>, network: &Network, plugins: CniPlugins) -> Self {
         Self {
             settings,
-            builtin: network.opened(),
+            builtin: network.pod_network_watch(),
             plugins,
             policies: network.policies(),
             rules_changed: network.rules_changed(),

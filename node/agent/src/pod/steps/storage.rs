@@ -13,7 +13,7 @@ use caravel_node_state::events::Events;
 use caravel_node_state::machine::MachineInfo;
 use caravel_node_state::metrics::{self, METRICS};
 use caravel_node_state::pods::Pods;
-use caravel_pod::resources::{limited, limits};
+use caravel_pod::resources::{limits, parse_limits};
 use caravel_pod::spec::containers;
 use caravel_runtime::Runtime;
 use caravel_runtime::cgroup::stats::disk;
@@ -136,7 +136,7 @@ impl StorageMonitor {
                 // A container is charged for its writable layer and its logs.
                 let used = self.runtime.written(id).await.unwrap_or_default().bytes
                     + size(self.paths.log_directory(pod).join(name)).await;
-                let container_limit = limited(container.resources.as_ref()).remove(RESOURCE);
+                let container_limit = parse_limits(container.resources.as_ref()).remove(RESOURCE);
                 if let Some(limit) = exceeded(container_limit, used) {
                     metrics::count(&METRICS.evictions, &["ephemeralcontainerfs.limit"]);
                     return Some(format!(

@@ -13,7 +13,7 @@ use caravel_host::spawn_blocking;
 use caravel_images::StoreError;
 use caravel_node_state::events::{Events, Kind};
 use caravel_pod::volumes::{restrict, used, used_with};
-use caravel_volumes::{Cause, Mounter, Objects, VolumeError, image};
+use caravel_volumes::{Cause, FetchedObjects, Mounter, VolumeError, image};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -104,7 +104,7 @@ impl Volumes {
     }
 
     /// Fetches and watches the objects of all volumes in use.
-    async fn fetch_objects(&self, pod: &Pod) -> Objects {
+    async fn fetch_objects(&self, pod: &Pod) -> FetchedObjects {
         let in_use = Box::new(restrict(pod, used(pod)));
         self.cache.of_volumes(&in_use).await
     }

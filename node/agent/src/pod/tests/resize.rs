@@ -110,7 +110,7 @@ fn a_container_without_a_limit_inherits_the_pod_level_limit() {
     };
     let spec = with_pod_limit("2").spec.unwrap();
     let mut observed = started(first_run());
-    let change = crate::pod::resize::change(&spec, &observed);
+    let change = crate::pod::resize::plan_change(&spec, &observed);
     let (_id, container) = &change.containers[0];
     // Two CPUs are 200 ms in each period of 100 ms.
     assert_eq!(qos::container(container).cpu_quota, Some(200_000));

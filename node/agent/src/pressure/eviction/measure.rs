@@ -10,7 +10,7 @@ use caravel_node_state::machine::MachineInfo;
 use caravel_node_state::pods::PodView;
 use caravel_pod::spec::priority;
 use caravel_pod::{resources, status};
-use caravel_runtime::Written;
+use caravel_runtime::DiskUsage;
 
 use super::Eviction;
 use super::pressure::{Level, Levels};
@@ -120,7 +120,7 @@ pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candi
 
 /// The disk usage of the pod's `emptyDir` volumes, logs and writable layers, counting only those
 /// that are on the signal's file system.
-async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written {
+async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> DiskUsage {
     let paths = &eviction.paths;
     let mut parts = Vec::new();
     for directory in [
@@ -140,7 +140,7 @@ async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written
             parts.push(eviction.runtime.written(id).await.unwrap_or_default());
         }
     }
-    Written {
+    DiskUsage {
         bytes: parts.iter().map(|part| part.bytes).sum(),
         inodes: parts.iter().map(|part| part.inodes).sum(),
     }

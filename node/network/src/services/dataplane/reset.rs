@@ -26,12 +26,12 @@ use super::outages::traffic::{Sample, Traffic};
 use super::outages::{Action, Outages, Ranges};
 use crate::kernel::raw;
 use crate::nftables::syntax::Syntax as _;
-use crate::services::{Catalog, Firewall as _, Machine, Nft, RuleDiff};
+use crate::services::{Catalog, Firewall as _, Nft, NodeProperties, RuleDiff};
 
 /// The inputs of [`Connections::release`].
 pub struct Cluster<'a> {
     pub catalog: &'a Catalog,
-    pub machine: &'a Machine,
+    pub machine: &'a NodeProperties,
     /// Returns a node's pod ranges, or `None` if the Node was deleted.
     pub ranges_of: &'a dyn Fn(&str) -> Option<Vec<IpNet>>,
     /// Returns all EndpointSlices. The catalog lacks those of headless Services.

@@ -46,7 +46,7 @@ pub(crate) fn permanent_maps(family: Family) -> String {
 /// Returns the expression for the original destination, in the form of a key of the map `services`,
 /// or of `nodeports` for a node port.
 fn destination(picker: Picker, family: Family) -> String {
-    if picker.by_port {
+    if picker.is_node_port {
         "meta l4proto . th dport".to_owned()
     } else {
         format!(

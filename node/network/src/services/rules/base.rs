@@ -14,10 +14,10 @@ use caravel_net::Family;
 use caravel_net::node::PROBE_PORT;
 
 use crate::nftables::syntax::Syntax as _;
-use crate::services::machine::Machine;
+use crate::services::machine::NodeProperties;
 
 /// Returns the nft commands that create the permanent maps and chains.
-pub(crate) fn base(machine: &Machine, family: Family) -> String {
+pub(crate) fn base(machine: &NodeProperties, family: Family) -> String {
     let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
         return String::new();
     };

@@ -10,12 +10,12 @@ use caravel_net::Family;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 
 use crate::nftables::syntax::Syntax as _;
-use crate::services::machine::Machine;
+use crate::services::machine::NodeProperties;
 
 /// Returns the base chains that rewrite the port, and rules for the Services' chain `dispatch`.
 /// The rules in `dispatch` translate the pod bridge's address (`gateway`) to the DNS address,
 /// because the Service `kube-dns` lists the bridge's address as this node's endpoint.
-pub(crate) fn rules(machine: &Machine, family: Family) -> String {
+pub(crate) fn rules(machine: &NodeProperties, family: Family) -> String {
     let dns = machine.dns_ip;
     if !machine.serves_dns || !family.has(dns) {
         return String::new();

@@ -8,7 +8,7 @@ use caravel_net::{Family, Port};
 
 use super::picker::{label, translate};
 use super::ruleset::{RuleSet, Shared, UdpEndpoints};
-use crate::services::machine::Machine;
+use crate::services::machine::NodeProperties;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
@@ -20,7 +20,7 @@ pub struct HostPort {
     pub pod: SocketAddr,
 }
 
-pub(crate) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> RuleSet {
+pub(crate) fn compile(ports: &[HostPort], machine: &NodeProperties, family: Family) -> RuleSet {
     let mut rules = RuleSet::default();
     for HostPort { host_ip, port, pod } in ports {
         if !family.has(pod.ip()) || host_ip.is_some_and(|ip| !family.has(ip)) {

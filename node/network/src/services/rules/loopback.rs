@@ -13,12 +13,12 @@
 
 use caravel_net::Family;
 
-use crate::services::machine::Machine;
+use crate::services::machine::NodeProperties;
 
 /// Returns the rules for the table `ip caravel`. The first rule is appended to the chain
 /// `dispatch`, and the caller must place it right after that chain's lookup of host ports. That
 /// rule skips the local port on which the node reaches the API servers.
-pub(crate) fn rules(machine: &Machine, family: Family) -> String {
+pub(crate) fn rules(machine: &NodeProperties, family: Family) -> String {
     // The pods' gateway is the address of the pod bridge.
     let Some(bridge) = machine.gateway(family).filter(|_| family == Family::V4) else {
         return String::new();

@@ -24,7 +24,7 @@ impl Picker {
     /// Returns the suffix of the picker's name. It contains `-port` if the picker serves node
     /// ports, and `-local` if the picker has only this node's endpoints.
     pub fn suffix(self) -> String {
-        let port = if self.by_port { "-port" } else { "" };
+        let port = if self.is_node_port { "-port" } else { "" };
         let local = if self.local { "-local" } else { "" };
         format!("{port}{local}")
     }
@@ -39,7 +39,7 @@ impl Picker {
     /// refuses to add a rule that uses an existing map of this type.
     pub fn declare(self, rules: &mut RuleSet, family: Family) {
         let (name, ip) = (self.name_for("pick"), family.ip());
-        let address = if self.by_port {
+        let address = if self.is_node_port {
             String::new()
         } else {
             format!("{ip} daddr . ")

@@ -37,7 +37,7 @@ pub(crate) enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Picker {
     /// Whether the picker is for node ports, whose map keys have no address.
-    pub by_port: bool,
+    pub is_node_port: bool,
     /// Whether the picker has only this node's endpoints, for the traffic policy `Local`.
     pub local: bool,
     pub count: usize,

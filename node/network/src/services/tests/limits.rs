@@ -65,7 +65,9 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
     let mut used = std::collections::BTreeSet::new();
     for node in 0..16 {
         let node = format!("node-{node}");
-        proxy.sync(&Machine { node, ..machine() }, &[]).unwrap();
+        proxy
+            .sync(&NodeProperties { node, ..machine() }, &[])
+            .unwrap();
         assert!(proxy.take_problems().is_empty());
         // This map has the endpoints of the Services that use 1,000 of them.
         used.extend(

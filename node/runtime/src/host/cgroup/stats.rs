@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use super::Hierarchy;
-use crate::state::{Stats, Written};
+use crate::state::{DiskUsage, Stats};
 
 /// Values from here up mean "no limit". Cgroup v1 reports no limit as the largest page-aligned
 /// value.
@@ -130,9 +130,9 @@ pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
 }
 
 /// The bytes and inodes below a directory, counted like `du -x`: hard links count once, and other file systems are skipped.
-pub fn disk(directory: &Path) -> Written {
+pub fn disk(directory: &Path) -> DiskUsage {
     let caravel_tree::Usage { bytes, inodes } = caravel_tree::usage(directory);
-    Written { bytes, inodes }
+    DiskUsage { bytes, inodes }
 }
 
 #[cfg(test)]

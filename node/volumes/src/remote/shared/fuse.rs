@@ -60,7 +60,7 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     let log = fs::read(home.join(LOG_FILE)).unwrap_or_default();
     // After a timeout, the log's last line is not used as the reason.
     let reason = if is_in_time {
-        cause(&String::from_utf8_lossy(&log))
+        failure_reason(&String::from_utf8_lossy(&log))
     } else {
         None
     };
@@ -109,7 +109,7 @@ fn launch(
 /// Extracts the reason for a failure from the client's log. The timestamp and source location are
 /// dropped, because they would keep repeated Events from being aggregated. For
 /// example, `[12:00] E [a.c:1] no such volume` gives `no such volume`.
-pub(super) fn cause(log: &str) -> Option<String> {
+pub(super) fn failure_reason(log: &str) -> Option<String> {
     // Both clients print general advice after the line that rejects an option.
     let log = log.split("\nTry ").next()?;
     let rejection = log.lines().find(|line| line.contains("unknown option"));

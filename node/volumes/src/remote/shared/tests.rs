@@ -153,7 +153,7 @@ fn the_cause_of_a_failure_is_extracted_from_the_clients_log() {
         ),
         ("[1] E [a.c:1] first\n[2] E [a.c:2] last\n\n", "last"),
     ] {
-        assert_eq!(fuse::cause(log).unwrap(), expected);
+        assert_eq!(fuse::failure_reason(log).unwrap(), expected);
     }
 }
 

@@ -43,7 +43,7 @@ pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// `name` is not a valid volume name.
-pub fn belongs_to(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
+pub fn detect_and_record_move(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
     let path = volume_path(former, name)?;
     let record = root.join(MOVED_FROM);
     let known = fs::read_to_string(&record).unwrap_or_default();
@@ -97,10 +97,16 @@ mod tests {
                 stale_copy(&new, &old.join("pvc-1")).is_some(),
                 in_old && in_new
             );
-            assert_eq!(belongs_to(&new, &old, "pvc-1").unwrap(), is_moved);
+            assert_eq!(
+                detect_and_record_move(&new, &old, "pvc-1").unwrap(),
+                is_moved
+            );
             // This volume is in neither root, so the result depends on whether the previous call
             // has recorded `old` in `MOVED_FROM`.
-            assert_eq!(belongs_to(&new, &old, "pvc-deleted").unwrap(), is_moved);
+            assert_eq!(
+                detect_and_record_move(&new, &old, "pvc-deleted").unwrap(),
+                is_moved
+            );
         }
     }
 
@@ -113,7 +119,7 @@ mod tests {
             ("/unmounted/volumes", false),
         ] {
             assert_eq!(
-                belongs_to(&root, Path::new(former), "pvc-1").unwrap(),
+                detect_and_record_move(&root, Path::new(former), "pvc-1").unwrap(),
                 expected
             );
         }

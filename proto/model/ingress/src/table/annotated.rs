@@ -342,7 +342,7 @@ impl<'a> Route<'a> {
             // No rule has matched the new path yet.
             let rule_path = "";
             for snippet in server_snippets {
-                if let Some(location_flow) = run.locations(snippet, rule_path)?
+                if let Some(location_flow) = run.run_location(snippet, rule_path)?
                     && matches!(location_flow, Flow::Respond(..))
                 {
                     return Ok((location_flow, route));

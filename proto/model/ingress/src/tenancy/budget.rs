@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use caravel_gateway::pattern::is_literal;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule, IngressSpec};
 
-use crate::class::is_ours;
+use crate::class::is_recorded_as_ours;
 use crate::options::path_pattern::looks_like_regex;
 use crate::options::{NGINX, PREFIX, foreign};
 use crate::tenancy::claims;
@@ -58,7 +58,7 @@ pub fn cost(ingress: &Ingress) -> usize {
 /// An Ingress that was stored by a release without budgets may keep its current cost, even if that
 /// exceeds the budget.
 pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usize> {
-    let spec = new.spec.as_ref().filter(|_| is_ours(new))?;
+    let spec = new.spec.as_ref().filter(|_| is_recorded_as_ours(new))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
     let free = BUDGET.saturating_sub(others);
     // The index of the first rule that does not fit is also the number of rules that fit.

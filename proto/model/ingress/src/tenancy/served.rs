@@ -5,7 +5,7 @@
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule, IngressSpec};
 
-use crate::class::is_ours;
+use crate::class::is_recorded_as_ours;
 
 /// The annotation with the number of `spec.rules` that are served, counting from the first. If it
 /// is absent, all rules are served. If it is 0, no part of the Ingress is served.
@@ -17,7 +17,10 @@ pub fn limit(ingress: &Ingress) -> Option<usize> {
 
 /// The spec and the served rules. `None` if nothing is served, or the Ingress is of another class.
 pub(crate) fn part(ingress: &Ingress) -> Option<(&IngressSpec, &[IngressRule])> {
-    let spec = ingress.spec.as_ref().filter(|_| is_ours(ingress))?;
+    let spec = ingress
+        .spec
+        .as_ref()
+        .filter(|_| is_recorded_as_ours(ingress))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
     match limit(ingress) {
         None => Some((spec, rules)),

@@ -243,7 +243,8 @@ fn can_run(objects: &Objects, app: &str) -> bool {
 pub fn check_opted_in(state: &State, pod: &str) -> anyhow::Result<()> {
     let object = state.objects.get("Pod", pod);
     ensure!(
-        object.is_some_and(|pod| apps::opts_in(pod)) || apps::is_fenced(apps::of_pod(pod)),
+        object.is_some_and(|pod| apps::opts_in_to_fencing(pod))
+            || apps::is_fenced(apps::of_pod(pod)),
         "{pod} is fenced, and did not opt in"
     );
     Ok(())
@@ -255,7 +256,7 @@ pub fn check_write(state: &State, change: &Change) -> anyhow::Result<()> {
     let deleter = state.deleters.get(pod.uid());
     let is_fenced = pod.condition("DisruptionTarget")["reason"] == "DeletionByFencing"
         || deleter.is_some_and(|deleter| deleter == "fencing-controller");
-    if is_fenced && !apps::opts_in(pod) {
+    if is_fenced && !apps::opts_in_to_fencing(pod) {
         check_opted_in(state, pod.name())?;
     }
     Ok(())

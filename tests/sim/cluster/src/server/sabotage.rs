@@ -117,7 +117,7 @@ pub async fn corrupt(
                     uid,
                     ..Deletion::default()
                 },
-                note: None,
+                events: None,
             };
         }
         // A volume that is meant for one node can be mounted on two.

@@ -109,7 +109,9 @@ impl Transport for Peers {
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
         let handler = |peer: Peer| async move { peer.read_index().await.ok() };
-        // `Nothing` means that the request had no effect.
-        self.call(to, handler).await.or(Err(ForwardError::Nothing))
+        // `NotDelivered` means that the request had no effect.
+        self.call(to, handler)
+            .await
+            .or(Err(ForwardError::NotDelivered))
     }
 }

@@ -53,11 +53,11 @@ pub fn of_pod(name: &str) -> &str {
 }
 
 pub fn is_fenced(app: &str) -> bool {
-    manifests(app).any(|object| opts_in(&object["spec"]["template"]))
+    manifests(app).any(|object| opts_in_to_fencing(&object["spec"]["template"]))
 }
 
 /// Whether a pod or a pod template opts in to fencing.
-pub fn opts_in(pod: &Value) -> bool {
+pub fn opts_in_to_fencing(pod: &Value) -> bool {
     pod["metadata"]["annotations"][FENCING] == "lease"
 }
 

@@ -4,7 +4,7 @@
 use super::{objects_if_matched, params};
 use crate::admission::dynamic::cel::{self, Scope};
 use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
-use crate::admission::dynamic::request::{Objects, Request};
+use crate::admission::dynamic::request::{NewAndOld, Request};
 use caravel_api::ApiError;
 use caravel_cel::Budget;
 use caravel_registry::admissionregistration::expression::Purpose;
@@ -21,8 +21,8 @@ pub(in crate::admission::dynamic) async fn mutate(
     request: &Request<'_>,
     policy: &Policy,
     binding: &Binding,
-    objects: &Arc<Objects>,
-) -> Result<Option<(Arc<Objects>, bool)>, ApiError> {
+    objects: &Arc<NewAndOld>,
+) -> Result<Option<(Arc<NewAndOld>, bool)>, ApiError> {
     let Some(original) = objects_if_matched(request, policy, binding, objects).await? else {
         return Ok(None);
     };
@@ -80,7 +80,7 @@ pub(in crate::admission::dynamic) async fn mutate(
             match cel::run(apply).await {
                 Ok(mutated) => {
                     current =
-                        Objects::new(current.resource_type.clone(), mutated, current.old.clone())
+                        NewAndOld::new(current.resource_type.clone(), mutated, current.old.clone())
                 }
                 Err(why) => apply_failure_policy(why)?,
             }

@@ -4,7 +4,7 @@
 use super::{objects_if_matched, params};
 use crate::admission::dynamic::cel::{self, Scope};
 use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
-use crate::admission::dynamic::request::{Objects, Request};
+use crate::admission::dynamic::request::{NewAndOld, Request};
 use caravel_api::ApiError;
 use caravel_cel::{Budget, Value};
 use k8s_openapi::api::admissionregistration::v1::Validation;
@@ -59,7 +59,7 @@ struct Evaluation {
 pub(in crate::admission::dynamic) async fn validate(
     request: &Request<'_>,
     policies: &[(Arc<Policy>, Arc<Binding>)],
-    objects: &Arc<Objects>,
+    objects: &Arc<NewAndOld>,
 ) -> Result<(), ApiError> {
     let (mut denial, mut audited) = (None, Vec::new());
     // Several bindings or parameters can give one audit annotation different values. These are
@@ -148,7 +148,12 @@ pub(in crate::admission::dynamic) async fn validate(
     denial.map_or(Ok(()), Err)
 }
 
-fn deny(request: &Request<'_>, objects: &Objects, source: &str, violation: &Violation) -> ApiError {
+fn deny(
+    request: &Request<'_>,
+    objects: &NewAndOld,
+    source: &str,
+    violation: &Violation,
+) -> ApiError {
     let message = format!("{source} denied request: {}", violation.message);
     let mut error = request.forbidden(objects, &message);
     (error.code, error.reason) = match violation.reason.as_deref() {

@@ -128,7 +128,7 @@ fn pick_free_ip(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, Fie
         .iter()
         .filter(|range| range.network.family() == family)
     {
-        if let Some(address) = range.network.free(&write.snapshot) {
+        if let Some(address) = range.network.pick_free_address(&write.snapshot) {
             write.changes.extend(range.precondition());
             return Ok(address);
         }

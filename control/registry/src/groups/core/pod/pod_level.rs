@@ -41,7 +41,7 @@ pub(super) fn default_requests_with_limit(spec: &mut PodSpec) {
 /// pod that an earlier release created lacks these requests, and an update must not add them to its
 /// spec.
 pub(super) fn default_requests_without_limit(spec: &mut PodSpec) {
-    let pod_level_limits = resources::limited(spec.resources.as_ref());
+    let pod_level_limits = resources::parse_limits(spec.resources.as_ref());
     if !pod_level_limits.is_empty() {
         set_missing_requests(spec, resources::written(&sum_of_containers(spec)));
     }

@@ -7,7 +7,7 @@ use caravel_api::FieldErrors;
 use caravel_api::storage::annotation;
 use caravel_pod::qos;
 use caravel_pod::resize::RESIZABLE;
-use caravel_pod::resources::{limited, requested};
+use caravel_pod::resources::{parse_limits, parse_requests};
 use caravel_pod::spec::{containers, containers_mut, is_sidecar};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
@@ -147,8 +147,8 @@ fn forbid_removals(
     at: &FieldPath,
 ) {
     for (list, new, old) in [
-        ("requests", requested(new), requested(old)),
-        ("limits", limited(new), limited(old)),
+        ("requests", parse_requests(new), parse_requests(old)),
+        ("limits", parse_limits(new), parse_limits(old)),
     ] {
         if old.keys().any(|name| !new.contains_key(name)) {
             let why = format!("{what} {list} cannot be removed");
@@ -159,7 +159,7 @@ fn forbid_removals(
 
 /// Returns the resources that a resize may not change, for comparison.
 fn non_resizable(resources: Resources<'_>) -> impl PartialEq {
-    let lists = [requested(resources), limited(resources)].map(|mut list| {
+    let lists = [parse_requests(resources), parse_limits(resources)].map(|mut list| {
         list.retain(|name, _| !RESIZABLE.contains(&name.as_str()));
         list
     });

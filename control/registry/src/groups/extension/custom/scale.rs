@@ -94,12 +94,15 @@ impl Replicas {
     }
 
     /// Returns the desired number of replicas, if the object has one.
-    pub fn wanted(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
+    pub fn spec_replicas(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
         self.spec.number(object)
     }
 
     /// Returns the observed number of replicas, and the label selector of their pods.
-    pub fn found(&self, object: &Value) -> Result<(i64, String), AccessorError> {
+    pub fn status_replicas_and_selector(
+        &self,
+        object: &Value,
+    ) -> Result<(i64, String), AccessorError> {
         let selector = match &self.selector {
             None => None,
             Some(field_path) => field_path.get(object)?.and_then(Value::as_str),

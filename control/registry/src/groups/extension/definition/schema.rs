@@ -46,7 +46,7 @@ pub(super) fn validate(
             let _ = patterns.add(pattern);
         }
     });
-    if let Err(why) = patterns.fit() {
+    if let Err(why) = patterns.check_total_size() {
         errors.forbidden(&root_at, why.to_string());
         return;
     }

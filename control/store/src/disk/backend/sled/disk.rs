@@ -20,7 +20,7 @@ use sled::{Config, Db};
 
 use super::pieces::damaged;
 use super::tree::Tree;
-use super::{catch_panic, failed, leftovers, panic_text};
+use super::{catch_panic, leftovers, panic_text, to_io_error};
 
 /// sled is synced after this many bytes of writes, which keeps each sync short. One large object
 /// can exceed it.
@@ -94,9 +94,9 @@ impl Disk {
                     let real = dir.to_string_lossy();
                     io::Error::new(error.kind(), error.to_string().replace(&*shown, &real))
                 }
-                other => failed(other),
+                other => to_io_error(other),
             })?;
-        db.flush().map_err(failed)?;
+        db.flush().map_err(to_io_error)?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -114,7 +114,7 @@ impl Disk {
     }
 
     pub fn open_tree(&self, name: &str) -> io::Result<Tree> {
-        catch_panic(|| self.db.open_tree(name).map(Tree::from).map_err(failed))
+        catch_panic(|| self.db.open_tree(name).map(Tree::from).map_err(to_io_error))
     }
 
     pub fn can_be_renamed(&self) -> bool {
@@ -145,7 +145,7 @@ impl Disk {
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
-        self.db.flush().map_err(failed)?;
+        self.db.flush().map_err(to_io_error)?;
         self.file.sync_data()?;
         self.unsynced = 0;
         Ok(())

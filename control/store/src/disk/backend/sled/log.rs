@@ -21,9 +21,9 @@ use std::path::Path;
 
 use super::disk::Disk;
 use super::journal::{Extent, JOURNALS, Journal};
-use super::pieces::{Joiner, damaged, first, pieces};
+use super::pieces::{Joiner, damaged, first_with_header, pieces};
 use super::tree::Tree;
-use super::{failed, remove_some};
+use super::{remove_some, to_io_error};
 
 mod shrink;
 
@@ -237,7 +237,7 @@ impl Log {
             let first_key = index.to_be_bytes();
             self.tree.remove(first_key)?;
             for key in self.tree.range(first_key..).keys() {
-                self.tree.remove(key.map_err(failed)?)?;
+                self.tree.remove(key.map_err(to_io_error)?)?;
             }
         }
         self.sled_is_ahead = true;
@@ -294,7 +294,7 @@ impl Log {
     ) -> io::Result<()> {
         let mut joiner = Joiner::new();
         for row in self.tree.scan(from.to_be_bytes()..to.to_be_bytes()) {
-            let (key, value) = row.map_err(failed)?;
+            let (key, value) = row.map_err(to_io_error)?;
             let index = index_of(&key)?;
             let is_first_piece = key.len() == size_of::<u64>();
             let complete = if is_first_piece {
@@ -311,7 +311,7 @@ impl Log {
                 visit(index, record)?;
             }
         }
-        joiner.end()
+        joiner.ensure_complete()
     }
 
     /// The journal files that will need more disk space, now or soon.
@@ -337,7 +337,7 @@ fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Re
         tree.insert(piece_key(index, number as u32), piece)?;
         disk.count_write(piece.len())?;
     }
-    let first_piece = first(count, record);
+    let first_piece = first_with_header(count, record);
     let length = first_piece.len();
     tree.insert(index.to_be_bytes(), first_piece)?;
     disk.count_write(length)

@@ -26,8 +26,8 @@ use sha2::{Digest as _, Sha256};
 use sled::{Batch, IVec};
 
 use super::disk::Disk;
-use super::failed;
 use super::pieces::{self, PIECE_BYTES, damaged, split_header};
+use super::to_io_error;
 use super::tree::Tree;
 
 /// The name of every object's row begins with `SHORT` or `LONG`. These rows therefore sort after
@@ -98,7 +98,7 @@ pub fn insert(batch: &mut Batch, first_name: &[u8], content: &[u8]) {
     let all_pieces = pieces::pieces(content);
     let count = all_pieces.len() as u32;
     // The first row's value begins with the count.
-    batch.insert(first_name, pieces::first(count, content));
+    batch.insert(first_name, pieces::first_with_header(count, content));
     for (number, piece) in all_pieces.enumerate().skip(1) {
         batch.insert(piece_row(first_name, number as u32), piece);
     }
@@ -147,7 +147,7 @@ pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result
     tree.scan(start..).filter_map(move |row| {
         let (name, value) = match row {
             Ok(pair) => pair,
-            Err(error) => return Some(Err(failed(error))),
+            Err(error) => return Some(Err(to_io_error(error))),
         };
         let is_further_piece = pieces_to_skip.check_off(&name);
         if is_further_piece {

@@ -21,7 +21,7 @@ pub fn pieces(record: &[u8]) -> impl ExactSizeIterator<Item = &[u8]> {
 }
 
 /// The first of `count` pieces of `record`, with the header that says how many there are.
-pub fn first(count: u32, record: &[u8]) -> Vec<u8> {
+pub fn first_with_header(count: u32, record: &[u8]) -> Vec<u8> {
     let piece = &record[..record.len().min(PIECE_BYTES)];
     let mut value = Vec::with_capacity(HEADER + piece.len());
     value.push(VERSION);
@@ -30,7 +30,7 @@ pub fn first(count: u32, record: &[u8]) -> Vec<u8> {
     value
 }
 
-/// Splits what [`first`] returned into the number of pieces and the first piece.
+/// Splits what [`first_with_header`] returned into the number of pieces and the first piece.
 pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
     let (header, piece) = value
         .split_first_chunk::<HEADER>()
@@ -69,7 +69,7 @@ impl<K> Joiner<K> {
 
     pub fn first(&mut self, key: K, value: &[u8]) -> io::Result<Option<(K, Vec<u8>)>> {
         // The previous record must be complete.
-        self.end()?;
+        self.ensure_complete()?;
         let (count, piece) = split_header(value)?;
         self.open = Some(PartialRecord {
             key,
@@ -97,7 +97,7 @@ impl<K> Joiner<K> {
     }
 
     /// Fails if a record still lacks pieces.
-    pub fn end(&self) -> io::Result<()> {
+    pub fn ensure_complete(&self) -> io::Result<()> {
         if self.open.is_some() {
             Err(damaged("a record is missing chunks".into()))
         } else {

@@ -8,7 +8,7 @@ use std::ops::{Bound, RangeBounds};
 
 use sled::{Batch, Db, IVec, Iter};
 
-use super::{catch_panic, failed};
+use super::{catch_panic, to_io_error};
 
 /// A scan makes one extra read of a row (a key-value pair) per this many bytes of the row's value.
 /// See [`scan`] for the reason.
@@ -55,11 +55,11 @@ impl From<sled::Tree> for Tree {
 
 impl Tree {
     pub fn get(&self, key: impl AsRef<[u8]>) -> io::Result<Option<IVec>> {
-        self.live.get(key).map_err(failed)
+        self.live.get(key).map_err(to_io_error)
     }
 
     pub fn last_key(&self) -> io::Result<Option<IVec>> {
-        Ok(self.live.last().map_err(failed)?.map(|(key, _)| key))
+        Ok(self.live.last().map_err(to_io_error)?.map(|(key, _)| key))
     }
 
     pub fn iter(&self) -> Iter {
@@ -86,15 +86,15 @@ impl Tree {
 
     pub fn apply_batch(&mut self, batch: Batch) -> io::Result<()> {
         if self.mirror.is_none() {
-            return self.live.apply_batch(batch).map_err(failed);
+            return self.live.apply_batch(batch).map_err(to_io_error);
         }
         self.write(|tree| tree.apply_batch(batch.clone()))
     }
 
     fn write(&mut self, change: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
-        change(&self.live).map_err(failed)?;
+        change(&self.live).map_err(to_io_error)?;
         if let Some(mirror) = self.mirror.as_mut().filter(|mirror| mirror.error.is_none()) {
-            mirror.error = catch_panic(|| change(&mirror.tree).map_err(failed)).err();
+            mirror.error = catch_panic(|| change(&mirror.tree).map_err(to_io_error)).err();
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ impl Tree {
     /// Starts a copy to the tree of the same name in `db`.
     pub fn begin_copy(&mut self, db: &Db) -> io::Result<()> {
         self.mirror = Some(Mirror {
-            tree: db.open_tree(self.live.name()).map_err(failed)?,
+            tree: db.open_tree(self.live.name()).map_err(to_io_error)?,
             rest: self.last_key()?.map(|last| (Bound::Unbounded, last)),
             error: None,
         });
@@ -122,12 +122,12 @@ impl Tree {
         };
         let mut copied = 0;
         for row in scan(&self.live, (from, Bound::Unbounded)) {
-            let (key, value) = row.map_err(failed)?;
+            let (key, value) = row.map_err(to_io_error)?;
             if key > last {
                 break;
             }
             copied += key.len() + value.len();
-            mirror.tree.insert(&key, value).map_err(failed)?;
+            mirror.tree.insert(&key, value).map_err(to_io_error)?;
             if copied >= limit {
                 mirror.rest = Some((Bound::Excluded(key), last));
                 break;

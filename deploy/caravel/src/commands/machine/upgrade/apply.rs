@@ -131,7 +131,7 @@ impl Upgrade {
         };
         let (mut servers, nodes): (Vec<_>, Vec<_>) = pending
             .into_iter()
-            .partition(|machine| machine.server.is_some());
+            .partition(|machine| machine.member_id.is_some());
         while !servers.is_empty() {
             let next = restart::next_server(self, &servers).await;
             let next = servers.remove(next.map_err(stopped)?);

@@ -309,7 +309,7 @@ mod tests {
                     phase,
                     ..Operation::new(7, request, "n")
                 };
-                record.record(&mut volume);
+                record.write_to(&mut volume);
             }
             assert_eq!(
                 state(&claim, &volume),

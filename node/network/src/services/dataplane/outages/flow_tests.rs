@@ -16,7 +16,7 @@ use super::lost::{LostEnd, LostPods};
 use super::traffic::{Sample, Traffic};
 use crate::services::dataplane::conntrack::{TcpFlow, TcpState, Tuple};
 use crate::services::tests::{machine, service, slice};
-use crate::services::{Catalog, Machine};
+use crate::services::{Catalog, NodeProperties};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -205,7 +205,7 @@ fn a_reused_port_says_nothing_about_the_lost_node() {
 
 #[test]
 fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
-    let machine = Machine {
+    let machine = NodeProperties {
         unreachable_nodes: Arc::new(["two".to_owned()].into()),
         ..machine()
     };

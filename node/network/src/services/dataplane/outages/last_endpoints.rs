@@ -23,7 +23,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::services::dataplane::conntrack::TcpFlow;
 use crate::services::endpoints::{is_draining, is_ready};
-use crate::services::{Catalog, Inputs, Machine};
+use crate::services::{Catalog, Inputs, NodeProperties};
 
 #[derive(Default)]
 pub(in crate::services) struct LastEndpoints {
@@ -42,7 +42,7 @@ impl LastEndpoints {
         servers: &BTreeSet<IpAddr>,
         slices: &[Arc<EndpointSlice>],
         catalog: &Catalog,
-        machine: &Machine,
+        machine: &NodeProperties,
     ) -> Self {
         // Group the endpoints by Service and IP family.
         let mut services = BTreeMap::<_, Vec<&Endpoint>>::new();

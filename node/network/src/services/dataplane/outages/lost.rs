@@ -17,7 +17,7 @@ use ipnet::IpNet;
 
 use super::Ranges;
 use crate::services::dataplane::conntrack::{TcpFlow, Tuple};
-use crate::services::{Catalog, Machine};
+use crate::services::{Catalog, NodeProperties};
 
 #[derive(Clone)]
 pub(in crate::services) struct LostEnd {
@@ -65,7 +65,7 @@ pub(in crate::services) struct LostPods {
 impl LostPods {
     /// `nodes` has the pod ranges of each unreachable node, `catalog` has every Service with its
     /// endpoints, and `machine` describes this node.
-    pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &Machine) -> Self {
+    pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &NodeProperties) -> Self {
         let endpoints = endpoints_on(nodes, catalog);
         let mut ranges = Vec::new();
         for (node, pod_ranges) in nodes {
@@ -133,7 +133,7 @@ fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr),
 }
 
 /// Whether `range` is inside the cluster CIDR, and does not contain this node's bridge address.
-fn is_remote_pod_range(range: &IpNet, machine: &Machine) -> bool {
+fn is_remote_pod_range(range: &IpNet, machine: &NodeProperties) -> bool {
     let Some(bridge_ip) = machine.gateway(Family::of(range.addr())) else {
         return false;
     };

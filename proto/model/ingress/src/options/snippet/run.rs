@@ -9,7 +9,7 @@
 //! - `run_block` applies a block's `allow` and `deny` list, runs its *steps* (`return`, `rewrite`,
 //!   `set` and `if`), and adds its header edits. An `if` calls `run_block` again.
 //! - `select_location` finds the `location` block for the current path.
-//! - `locations` runs that block, and turns its result into a response or a new routing.
+//! - `run_location` runs that block, and turns its result into a response or a new routing.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{CpuBudget, Search};
@@ -105,7 +105,7 @@ impl<'a> Run<'a> {
         }
         // The outer block's `allow`, `deny` and headers still apply, but none of its steps.
         self.run_block_with_steps(&snippet.block, &[])?;
-        Ok(self.locations(snippet, "")?.unwrap_or(Flow::Continue))
+        Ok(self.run_location(snippet, "")?.unwrap_or(Flow::Continue))
     }
 
     /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as
@@ -116,12 +116,12 @@ impl<'a> Run<'a> {
         if matches!(flow, Flow::Respond(..)) {
             return Ok(flow);
         }
-        Ok(self.locations(snippet, rule_path)?.unwrap_or(flow))
+        Ok(self.run_location(snippet, rule_path)?.unwrap_or(flow))
     }
 
     /// Runs the snippet's matching location. Returns `None` if no location matches. Unless the path
     /// was rewritten, prefix locations that are shorter than `rule_path` are ignored.
-    pub fn locations(
+    pub fn run_location(
         &mut self,
         snippet: &Snippet,
         rule_path: &str,

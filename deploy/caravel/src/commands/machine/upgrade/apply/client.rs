@@ -57,7 +57,7 @@ impl Client {
     pub async fn connect(kubeconfig: &Kubeconfig) -> anyhow::Result<Self> {
         let mut config = kubeconfig.config();
         for member in members(&config).await?.members {
-            let is_voter_or_learner = caravel_diagnostics::member::is_there(&member);
+            let is_voter_or_learner = caravel_diagnostics::member::is_voter_or_learner(&member);
             if !member.api_url.is_empty()
                 && is_voter_or_learner
                 && !config.servers.contains(&member.api_url)

@@ -19,7 +19,7 @@ pub struct Target {
 pub struct Machine {
     pub name: String,
     /// The Raft member ID, if the machine is a server.
-    pub server: Option<u64>,
+    pub member_id: Option<u64>,
     /// The Node's name, if the machine is a node.
     pub node: Option<String>,
     /// Whether the node was Ready before the upgrade. If not, it need not be Ready afterwards,
@@ -50,7 +50,7 @@ impl Default for Machine {
     fn default() -> Self {
         Self {
             name: String::new(),
-            server: None,
+            member_id: None,
             node: None,
             was_ready: false,
             status: Ok(Status::default()),
@@ -60,7 +60,8 @@ impl Default for Machine {
 
 impl Machine {
     pub fn daemon(&self) -> Daemon<'_> {
-        self.server.map_or(Daemon::Node(&self.name), Daemon::Server)
+        self.member_id
+            .map_or(Daemon::Node(&self.name), Daemon::Server)
     }
 
     pub fn is_named(&self, name: &str) -> bool {
@@ -84,7 +85,7 @@ impl Machine {
     }
 
     fn role(&self) -> &'static str {
-        match (self.server, &self.node) {
+        match (self.member_id, &self.node) {
             (Some(_), Some(_)) => "server and node",
             (Some(_), None) => "server",
             (None, _) => "node",
@@ -146,7 +147,7 @@ impl Plan {
         };
         if plan.skipped_old_server().is_some() {
             for (machine, action) in &mut plan.machines {
-                if machine.server.is_none() && *action == Action::Upgrade {
+                if machine.member_id.is_none() && *action == Action::Upgrade {
                     *action = Action::Wait;
                 }
             }
@@ -157,7 +158,7 @@ impl Plan {
     /// Returns a skipped server that does not run the target release.
     fn skipped_old_server(&self) -> Option<&Machine> {
         let mut skipped = self.machines_whose(|action| matches!(action, Action::Skip(_)));
-        skipped.find(|machine| machine.server.is_some() && !machine.runs_version(&self.version))
+        skipped.find(|machine| machine.member_id.is_some() && !machine.runs_version(&self.version))
     }
 
     fn machines_whose(
@@ -269,7 +270,7 @@ mod tests {
     }
     use Quirk::{Arm, Down, OnTrial, Packaged, ReadOnly, Skipped, TargetBinary, TargetVersion};
 
-    fn machine(server: Option<u64>, quirks: &[Quirk]) -> Machine {
+    fn machine(member_id: Option<u64>, quirks: &[Quirk]) -> Machine {
         let has = |quirk: Quirk| quirks.contains(&quirk);
         let status = Status {
             version: String::from(if has(TargetVersion) { "2.0" } else { "1.0" }),
@@ -284,7 +285,7 @@ mod tests {
         };
         Machine {
             name: String::from(if has(Skipped) { "skipped" } else { "other" }),
-            server,
+            member_id,
             status: if has(Down) {
                 Err(String::new())
             } else {

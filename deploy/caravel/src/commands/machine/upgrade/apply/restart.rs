@@ -155,7 +155,7 @@ async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> 
     }
     // If the machine is a server too, `status` came from the server, so the node is asked for its
     // status separately.
-    if machine.server.is_some() {
+    if machine.member_id.is_some() {
         let reply = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
         return reply.await.err().map(|failure| failure.to_string());
     }
@@ -175,7 +175,7 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
             Ok(leader) => {
                 let follower = servers
                     .iter()
-                    .position(|machine| machine.server != Some(leader));
+                    .position(|machine| machine.member_id != Some(leader));
                 return Ok(follower.unwrap_or(0));
             }
             Err(error) if Instant::now() >= deadline => {

@@ -4,7 +4,7 @@ use super::client::{Client, Daemon, Failure};
 use super::plan::Machine;
 use crate::commands::progress::Progress;
 use anyhow::Context as _;
-use caravel_diagnostics::member::is_there;
+use caravel_diagnostics::member::is_voter_or_learner;
 use caravel_upgrade::protocol::{Call, Obstacle, Status};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
@@ -58,7 +58,7 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
 async fn inspect_servers(client: &Client) -> anyhow::Result<Vec<Machine>> {
     let mut membership = client.members().await?;
     // Keep only the current voters and learners.
-    membership.members.retain(is_there);
+    membership.members.retain(is_voter_or_learner);
     membership
         .members
         .sort_by_key(|member| member.id == membership.leader);
@@ -67,7 +67,7 @@ async fn inspect_servers(client: &Client) -> anyhow::Result<Vec<Machine>> {
         servers.push(Machine {
             status: inspect(client, Daemon::Server(member.id)).await?,
             name: member.name,
-            server: Some(member.id),
+            member_id: Some(member.id),
             ..Machine::default()
         });
     }
@@ -102,7 +102,7 @@ async fn inspect_node(
         status,
         node: Some(node.name.clone()),
         name: node.name,
-        server: None,
+        member_id: None,
         was_ready,
     })
 }
