@@ -7,12 +7,14 @@ mod channels;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::AbortHandle;
 
 use crate::command::IDLE_TIMEOUT;
 use crate::negotiate::{Accepted, Transport};
@@ -21,6 +23,11 @@ use crate::{StreamError, spawn, tunnel};
 
 /// The most streams that may wait for the other stream of their pair.
 const MAX_UNPAIRED: usize = 128;
+/// The most connections to the pod in one session. The limit on SPDY streams does not bound them,
+/// because a connection stays open after the client has finished its streams.
+pub(crate) const MAX_FORWARDS: usize = 1024;
+/// How long the connections of a session that has ended may still deliver the client's data.
+const DRAIN_TIME: Duration = Duration::from_secs(10);
 
 pub type Dialled = Pin<Box<dyn Future<Output = std::io::Result<TcpStream>> + Send>>;
 
@@ -65,24 +72,29 @@ pub(crate) async fn serve(
     // Dropping `closer` closes the connection.
     let (mut streams, mut disconnected, closer) = connection.split();
     let mut unpaired: HashMap<String, Stream> = HashMap::new();
-    let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
-    loop {
+    let mut forwards: Vec<AbortHandle> = Vec::new();
+    let result = loop {
         forwards.retain(|task| !task.is_finished());
         let stream = tokio::select! {
             stream = tokio::time::timeout(IDLE_TIMEOUT, streams.recv()) => match stream {
                 Ok(Some(stream)) => stream,
                 // The connection is not idle while a forward is running.
                 Err(_) if !forwards.is_empty() => continue,
-                Ok(None) | Err(_) => break,
+                Ok(None) | Err(_) => break Ok(()),
             },
-            _ = disconnected.wait_for(|disconnected| *disconnected) => break,
+            _ = disconnected.wait_for(|disconnected| *disconnected) => break Ok(()),
         };
         let key = pair_key(&stream);
         match unpaired.remove(&key) {
             None if unpaired.len() < MAX_UNPAIRED => {
                 unpaired.insert(key, stream);
             }
-            None => return Err(StreamError::Protocol("too many unpaired streams".into())),
+            None => break Err(StreamError::Protocol("too many unpaired streams".into())),
+            Some(_) if forwards.len() >= MAX_FORWARDS => {
+                break Err(StreamError::Protocol(
+                    "too many forwarded connections".into(),
+                ));
+            }
             Some(other) => {
                 let (data, error) = if is_data(&stream) {
                     (stream, other)
@@ -90,11 +102,10 @@ pub(crate) async fn serve(
                     (other, stream)
                 };
                 if !is_data(&data) || is_data(&error) {
-                    return Err(StreamError::Protocol(format!(
+                    break Err(StreamError::Protocol(format!(
                         "two streams of one type for request {key}"
                     )));
                 }
-                // The task exits when its streams close, at the latest with the connection.
                 forwards.push(spawn::task(forward(
                     data,
                     error,
@@ -103,9 +114,17 @@ pub(crate) async fn serve(
                 )));
             }
         }
-    }
+    };
     drop(closer);
-    Ok(())
+    // A forward ends when the pod closes its connection, which the pod may never do.
+    forwards.retain(|task| !task.is_finished());
+    if !forwards.is_empty() {
+        spawn::task(async move {
+            tokio::time::sleep(DRAIN_TIME).await;
+            forwards.iter().for_each(AbortHandle::abort);
+        });
+    }
+    result
 }
 
 fn is_data(stream: &Stream) -> bool {

@@ -319,6 +319,46 @@ async fn a_client_that_opens_no_streams_times_out() {
     assert!(matches!(opened, Err(crate::StreamError::NoStreams(_))));
 }
 
+#[tokio::test(start_paused = true)]
+async fn half_closed_forwards_are_limited_and_end_with_their_session() {
+    use crate::port_forward::MAX_FORWARDS;
+
+    // No connection to the pod ever completes. Each running forward holds a clone of `dial`.
+    let dial: Arc<dyn crate::Dial> =
+        Arc::new(|_: u16| -> crate::Dialled { Box::pin(std::future::pending()) });
+    // The buffer has room for all of the server's replies, which the client does not read.
+    let (client_io, server_io) = tokio::io::duplex(1 << 20);
+    let connection = Connection::serve(server_io);
+    let serving = tokio::spawn(crate::port_forward::serve(connection, "p_ns", dial.clone()));
+    let mut client = Client::new(client_io);
+    let mut ids = (1..).step_by(2);
+    for request in 0..=MAX_FORWARDS {
+        for kind in ["error", "data"] {
+            let (id, request) = (ids.next().unwrap(), request.to_string());
+            let headers = [
+                ("streamtype", kind),
+                ("port", "80"),
+                ("requestid", &request),
+            ];
+            client.open(id, &headers).await;
+            let bytes = Bytes::new();
+            client
+                .send(Frame::Data {
+                    id,
+                    fin: true,
+                    bytes,
+                })
+                .await;
+        }
+    }
+    let ended = tokio::time::timeout(MINUTE, serving).await;
+    let error = ended.unwrap().unwrap().unwrap_err().to_string();
+    assert!(error.contains("too many forwarded connections"), "{error}");
+    assert_eq!(Arc::strong_count(&dial), 1 + MAX_FORWARDS);
+    tokio::time::sleep(MINUTE).await;
+    assert_eq!(Arc::strong_count(&dial), 1);
+}
+
 #[tokio::test]
 async fn forwarding_over_spdy() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
