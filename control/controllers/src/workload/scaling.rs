@@ -143,20 +143,8 @@ pub fn roll(rollout: &mut Rollout<'_>) -> bool {
     scale_new(rollout) || scale_old_down(rollout)
 }
 
-/// Whether the set still has pods that it is about to delete. A set that fails to delete them does
-/// not count, so that it cannot stall the rollout.
-fn is_shrinking(set: &ReplicaSet) -> bool {
-    let mut conditions = set
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    let has_failed =
-        conditions.any(|condition| condition.type_.as_deref() == Some("ReplicaFailure"));
-    status_replicas(set) > replicas(set) && !has_failed
-}
-
 /// Scales the new set as far as `maxSurge` allows, or to its full size for Recreate. Returns
-/// whether it was scaled, or is waiting to be.
+/// whether it was scaled.
 pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
     let total = rollout.total_spec_replicas();
     let wanted = wanted(rollout.deployment);
@@ -167,11 +155,6 @@ pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
     } else {
         new_set_replicas(rollout.deployment, total, current)
     };
-    // Until the old sets have deleted their surplus pods, a new pod could exceed `maxSurge`.
-    let mut sets = rollout.sets.iter().enumerate();
-    if target > current && sets.any(|(at, set)| at != new && is_shrinking(&set.object)) {
-        return true;
-    }
     rollout.scale(new, target)
 }
 

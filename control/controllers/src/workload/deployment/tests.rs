@@ -284,25 +284,6 @@ async fn a_stale_status_never_justifies_a_scale_down() {
 }
 
 #[tokio::test]
-async fn the_new_set_grows_only_when_the_old_set_has_deleted_its_surplus_pods() {
-    // The old set has just been scaled down to three replicas, which makes room for one new pod.
-    let failure = "conditions: [{type: ReplicaFailure, status: 'True', reason: FailedDelete}]";
-    for (old_status, grows) in [
-        ("replicas: 3".to_owned(), true),
-        ("replicas: 4".to_owned(), false),
-        (format!("replicas: 4, {failure}"), true),
-    ] {
-        let old = old_set(all_available(3))
-            .replace("status: {replicas: 3", &format!("status: {{{old_status}"));
-        let objects = [web("v2", &[AT_REVISION_2]), old, new_set(all_available(1))];
-        let text = plan(&super::CONTROLLER, "a/web", &objects).await;
-        let has_grown = text.contains("Scaled up replica set two from 1 to 2");
-        assert_eq!(has_grown, grows, "{old_status}: {text}");
-        assert!(!text.contains("Scaled down"), "{old_status}: {text}");
-    }
-}
-
-#[tokio::test]
 async fn recreate_waits_until_the_old_set_has_observed_its_scale_down() {
     for (observed, creates) in [
         ("observedGeneration: 0", false),
