@@ -13,6 +13,8 @@ use std::path::Path;
 
 const RELEASE: &str = "0.6.0";
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
+/// With the value `false`, this annotation prevents the redirect that Traefik's annotations cause.
+const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 
 /// The files below `/proc` that the container runtime lets a volume replace. Most are those that
 /// lxcfs provides.
@@ -154,7 +156,7 @@ fn selects_traefiks_https_port(ingress: &Value) -> bool {
     let traefik_annotations = annotations
         .into_iter()
         .flatten()
-        .filter(|(key, _)| key.starts_with(TRAEFIK))
+        .filter(|(key, _)| key.starts_with(TRAEFIK) || *key == SSL_REDIRECT)
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
     let namespace = text(ingress, "/metadata/namespace");
     Options::of_other_controllers(namespace, &traefik_annotations.collect()).force_ssl_redirect
@@ -188,6 +190,13 @@ fn names_host_without_paths(ingress: &Value) -> bool {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn no_redirect_is_announced_for_an_ingress_that_turns_it_off() {
+        let tls = format!("{TRAEFIK}router.tls");
+        let ingress = json!({"metadata": {"annotations": {tls: "true", SSL_REDIRECT: "false"}}});
+        assert!(!selects_traefiks_https_port(&ingress));
+    }
 
     #[test]
     fn each_predicate_matches_an_affected_object_but_not_a_similar_one() {
