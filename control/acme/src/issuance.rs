@@ -95,7 +95,8 @@ impl<'a> Issuance<'a> {
         })
     }
 
-    /// Makes the attempt, and records its result.
+    /// Makes the attempt, and records its result. `renewal` describes the certificate that the new
+    /// one replaces, if there is one.
     ///
     /// # Errors
     /// The records cannot be written. Any other failure is recorded in the ledger instead.
@@ -117,8 +118,10 @@ impl<'a> Issuance<'a> {
         };
         self.record_result(records, renewal, &result);
         records.write(context).await?;
-        // Once the order no longer needs its authorizations, deactivate them, so that the CA does
-        // not reuse them for another namespace. Skip this if the CA has requested a delay.
+        // An authorization is the CA's record that this account controls a host. All namespaces
+        // share the account, so the CA could reuse the authorization for another namespace's order.
+        // The authorizations are therefore deactivated, with two exceptions: the order is still
+        // open and has no certificate yet, or the CA has requested a delay before the next request.
         let open = records.orders.get(&wanted.secret);
         let needs_authorizations = open.is_some_and(|open| open.chain.is_none());
         let is_delay_requested = result.is_err_and(|failure| failure.retry_after.is_some());
@@ -261,6 +264,7 @@ impl<'a> Issuance<'a> {
         let mut config_map =
             StoredConfigMap::challenges(&self.context.cluster(), &self.secret.namespace);
         let mut others: Vec<Challenge> = config_map.read();
+        // Keep a stored challenge only if its host belongs to another order that is still open.
         others.retain(|challenge| {
             !self.wanted.hosts.contains_key(&challenge.host) && orders.reserves(&challenge.host)
         });
@@ -293,6 +297,7 @@ impl<'a> Issuance<'a> {
         let (chain, _key) = pem;
         let leaf = Leaf::parse(chain.as_bytes()).ok_or_else(|| unusable("it is not PEM"))?;
         let directory = self.ca.config.directory.as_str();
+        // After a conflict (409), read the Secret again and repeat the write.
         for attempt in 1.. {
             let stored = context.cluster().get::<Secret>(&self.secret).ok().flatten();
             // Never overwrite a Secret that somebody else created or changed.

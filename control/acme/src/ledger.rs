@@ -45,9 +45,9 @@ const QUICK_DUPLICATES: usize = 3;
 /// The pause before each further duplicate. In this time, the CA's limit refills by one
 /// certificate.
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
-/// A namespace has *proved* a host once the CA has validated the host for one of its orders. This
-/// is how long it keeps that proof after it stops requesting the host. With a longer time, the
-/// namespace could take back a host that has moved to another namespace.
+/// A namespace has *proved* a host once the CA has validated the host for one of its orders. If the
+/// namespace stops requesting the host, but requests it again within this time, the proof is valid
+/// again. The time is short, so that an old proof cannot win back a host that has moved elsewhere.
 const PROOF_RETENTION: i64 = HOUR;
 /// An entry that is further in the future than this was written by a wrong clock.
 const MAX_CLOCK_SKEW: i64 = DAY;
@@ -60,7 +60,8 @@ type Limit = (Timestamp, String);
 
 /// The controller asks [`Ledger::limit`] whether it may order, and then reports each step:
 ///
-/// 1. `begin` or `resume` counts the attempt as failed in advance, in case the leader changes.
+/// 1. `begin` or `resume` counts the attempt as failed in advance. A change of leader may interrupt
+///    the attempt before it has a result, and the attempt must then still count for the back-off.
 /// 2. `record_placed` says that the order exists at the CA, and can be resumed.
 /// 3. `record_finalized` says that the CA has accepted the CSR.
 /// 4. `record_issued` or `record_failure` gives the result.
@@ -88,7 +89,7 @@ pub struct Ledger {
 #[serde(default, rename_all = "camelCase")]
 pub struct Issued {
     pub at: Timestamp,
-    /// A digest of the hosts.
+    /// One digest of all the certificate's host names.
     pub hosts: String,
     /// The certificate's identifier for renewal information (RFC 9773).
     pub id: Option<String>,
@@ -127,7 +128,7 @@ impl Backoff {
 #[serde(default, rename_all = "camelCase")]
 struct Order {
     at: Timestamp,
-    /// A digest of the hosts.
+    /// One digest of all the ordered host names. Duplicates have the same digest.
     hosts: String,
     /// Digests of the domains under which this order counts as a new certificate.
     domains: BTreeSet<String>,
@@ -135,7 +136,8 @@ struct Order {
     failed: BTreeSet<String>,
     /// The end of the delay that the CA requested with `Retry-After`.
     retry_at: Option<Timestamp>,
-    /// Whether the order got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
+    /// Whether the order got a certificate, and so counts against the limit on duplicates. Only the
+    /// newest [`MAX_DUPLICATES`] such orders for the same hosts keep this flag.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     issued: bool,
 }
@@ -356,8 +358,8 @@ impl Ledger {
         let hosts_digest = wanted.hosts_digest();
         let is_duplicate = |order: &Order| order.issued && order.hosts == hosts_digest;
 
-        // Wait for the pause after the newest duplicate, but only until the last week has so few
-        // duplicates that no pause is needed.
+        // Wait for `DUPLICATE_PAUSE` after the newest duplicate. The wait ends earlier once fewer
+        // than `QUICK_DUPLICATES` duplicates are less than a week old.
         let no_pause_from = self.next_allowed_at(QUICK_DUPLICATES, WEEK, is_duplicate)?;
         let newest = self.orders.iter().rfind(|order| is_duplicate(order))?;
         let mut until = after(newest.at, DUPLICATE_PAUSE).min(no_pause_from);
@@ -465,8 +467,8 @@ impl Ledger {
         backoff.until = after(now, delay(backoff.failures, is_permanent, expires, now));
     }
 
-    /// Records an attempt to resume an order. `placed` is when the order was placed. The order is
-    /// added only if the ledger lacks it, so it counts once.
+    /// Records an attempt to resume an order from the time `placed`. So that the order counts once,
+    /// it is added only if the ledger has no order for these hosts from that time or later.
     pub fn resume(&mut self, wanted: &WantedCertificate, placed: Timestamp, now: Timestamp) {
         if self
             .last_order(wanted)
@@ -483,8 +485,9 @@ impl Ledger {
         self.backoff(wanted).until = Timestamp::UNIX_EPOCH;
     }
 
-    /// Records why a limit delays the order, for metrics and `doctor`. A failure's message takes
-    /// precedence.
+    /// Records why a limit delays the order, for metrics and `caravel doctor`. `why` is stored if
+    /// no attempt has been counted, or if the message is only [`INTERRUPTED`]. A real failure's
+    /// message is kept.
     pub fn record_delay(&mut self, wanted: &WantedCertificate, why: &str) {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 || !backoff.has_failed() {

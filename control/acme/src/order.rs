@@ -8,10 +8,12 @@
 //! finalize        ready -> valid      the CA signs the CSR, and is `processing` meanwhile
 //! ```
 //!
-//! All namespaces use one ACME account. A CA caches the account's authorization for a host, and
-//! would issue a certificate to the next namespace without a challenge. So an order accepts only
-//! authorizations whose challenges nobody has answered yet, and deactivates them when it is done.
 //! To *answer* a challenge is to tell the CA that the challenge is ready for validation.
+//!
+//! All namespaces use one ACME account. Once one namespace has passed the challenge for a host, the
+//! CA remembers that for the account. Any other namespace could then get a certificate for the host
+//! without a challenge. So an order accepts only authorizations whose challenges nobody has
+//! answered yet, and deactivates them when it is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -86,8 +88,8 @@ impl Order {
         request: &Request<'_>,
         failed_hosts: &mut Vec<String>,
     ) -> Result<Self, Failure> {
-        // If the first order reuses answered authorizations, they are deactivated, so that a second
-        // order gets new ones.
+        // The CA may put authorizations that were already answered into the new order. Deactivate
+        // those, and order once more, so that the CA has to create new ones.
         for _ in 0..2 {
             let mut order = Self {
                 order: new_order(account, request).await?,
@@ -147,7 +149,8 @@ impl Order {
             if authorization.status == AuthorizationStatus::Pending {
                 failed_hosts.push(authorization.identifier().to_string());
             }
-            // A refusal is ignored here. If the authorization is then reused again, `place` fails.
+            // If the CA refuses the deactivation, carry on. Should the CA put this authorization
+            // into the second order too, `place` fails.
             let deactivated = authorization.deactivate().await.map_err(Failure::from);
             if let Err(failure) = deactivated
                 && failure.is_resumable
@@ -354,7 +357,8 @@ async fn new_order(
         match result.map_err(Failure::from) {
             // Try again without `replaces`. The CA may not support that field, or the certificate
             // may belong to another account or have been replaced already. Retry even after a
-            // server error: if `replaces` causes it, no renewal would ever succeed.
+            // server error: if `replaces` causes it, no renewal would ever succeed. Only a failure
+            // that asks for a pause, such as a rate limit, is returned at once.
             Err(failure) if failure.retry_after.is_none() => {}
             result => return result,
         }

@@ -7,8 +7,8 @@
 //!
 //! [`reconcile`] works in three stages:
 //!
-//! 1. `observe` finds the *requesters*, the Ingresses and Gateways that ask for certificates. It
-//!    plans one [`Step`] for each certificate: order it, ask the CA when to renew it, or wait.
+//! 1. `observe` finds the Ingresses and Gateways that request certificates. It plans one [`Step`]
+//!    for each certificate: order it, ask the CA when to renew it, or wait.
 //! 2. The events are sent, and the time of the next reconcile is computed.
 //! 3. The most urgent step that needs the CA is carried out. The next reconcile then follows at
 //!    once, for the remaining steps.
@@ -98,21 +98,23 @@ pub async fn reconcile(
     if started.elapsed() > SLOW_READ {
         sleep(MAX_PAUSE.min(started.elapsed() * PAUSE_FACTOR)).await;
     }
-    let mut again = collect_waits(&mut steps, &mut events, now);
+    let mut next_reconcile = collect_waits(&mut steps, &mut events, now);
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     sent_events.send(context, events, now);
-    // Renewals come first, ordered by expiry. They must not wait behind orders for new
-    // certificates, or behind `CheckRenewal` steps, which ask the CA when to renew.
+    // Orders come before all other steps. Renewals are the most urgent, and are sorted by expiry.
+    // An order for a new certificate has no expiry, so it comes after the renewals.
     steps.sort_by_key(|(_, step)| match step {
         Step::Order(renewal) => (0, renewal.expires.unwrap_or(Timestamp::MAX)),
         _ => (1, now),
     });
+    // Carry out only the first step that can contact the CA. Returning `now` then starts another
+    // reconcile at once, for the remaining steps.
     for (wanted, step) in &steps {
         match step {
             Step::Order(renewal) => {
                 // The reservation fails while another order is using one of the hosts.
                 let Some(issuance) = Issuance::reserve(context, ca, namespace, wanted) else {
-                    again = again.min(after(now, RECHECK_SECONDS));
+                    next_reconcile = next_reconcile.min(after(now, RECHECK_SECONDS));
                     continue;
                 };
                 let result = Box::pin(issuance.run(&mut records, renewal)).await;
@@ -129,14 +131,14 @@ pub async fn reconcile(
                 if let Some(issued) = records.ledger.issued.get_mut(&wanted.secret) {
                     Box::pin(renewal_info::check(context, ca, id, issued)).await;
                 }
-                again = now;
+                next_reconcile = now;
                 break;
             }
             Step::Wait(..) | Step::Idle(..) => {}
         }
     }
     records.write(context).await?;
-    Ok((!is_idle).then_some(again))
+    Ok((!is_idle).then_some(next_reconcile))
 }
 
 /// Drops the open orders and back-offs, and warns each requester that no CA is configured.
@@ -158,22 +160,23 @@ async fn reconcile_without_ca(
             .into_iter()
             .map(|requester| warning(requester.object)),
     );
-    let again = (!events.is_empty()).then(|| after(now, EVENT_REPEAT_SECONDS));
+    let next_reconcile = (!events.is_empty()).then(|| after(now, EVENT_REPEAT_SECONDS));
     sent_events.send(context, events, now);
-    Ok(again)
+    Ok(next_reconcile)
 }
 
-/// Moves the events of the waiting steps into `events`, and returns when the first wait is over.
+/// Moves the events of `Wait` steps (an order is delayed) and `Idle` steps (no order is needed yet)
+/// into `events`. Returns the time of the next reconcile, which is when the first wait is over.
 fn collect_waits(
     steps: &mut [(WantedCertificate, Step)],
     events: &mut Vec<EventRecord>,
     now: Timestamp,
 ) -> Timestamp {
-    let mut again = after(now, EVENT_REPEAT_SECONDS);
+    let mut next_reconcile = after(now, EVENT_REPEAT_SECONDS);
     for (_, step) in steps {
         if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
             if let Some(until) = *until {
-                again = again.min(until);
+                next_reconcile = next_reconcile.min(until);
             }
             events.append(step_events);
         }
@@ -182,9 +185,9 @@ fn collect_waits(
         .iter()
         .any(|event| [PENDING, NOT_OWNED].contains(&event.reason.as_str()));
     if waits_for_host_or_port {
-        again = again.min(after(now, RECHECK_SECONDS));
+        next_reconcile = next_reconcile.min(after(now, RECHECK_SECONDS));
     }
-    again
+    next_reconcile
 }
 
 struct Observed {
@@ -205,6 +208,7 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
         |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
     let is_taken = |host: &str| is_proved_by_other(host) || is_ordered_elsewhere(host);
     ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
+    // A host can belong to a namespace through an Ingress, a Gateway, or the CA's validation.
     let ownership = |host: &str| Ownership {
         ingress: owner(ingress_owner(cluster, host).iter(), namespace),
         gateway: owner(gateway_owners(cluster, host).iter(), namespace),
@@ -224,11 +228,11 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
         let stored = stored.unwrap_or_else(|_| Some(Secret::default().into()));
         secret::content(stored.as_deref(), config.directory.as_str())
     };
-    let leaf = |name: &str| match content(name) {
+    let stored_certificate = |name: &str| match content(name) {
         SecretContent::Certificate(leaf) => Some(leaf),
         _ => None,
     };
-    ledger.prune(&wanted, leaf, config, now);
+    ledger.prune(&wanted, stored_certificate, config, now);
     orders.prune(&wanted, config, now);
     let plan_step = |wanted: WantedCertificate| {
         let is_open = orders.get(&wanted.secret).is_some();

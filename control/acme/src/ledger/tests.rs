@@ -119,12 +119,14 @@ fn the_back_off_grows_with_failures_but_is_shorter_near_the_expiry() {
     let expires_in = |seconds: i64| Some(at(seconds));
     let expired_ago = |seconds: i64| Some(at(-seconds));
     for (failures, is_permanent, expires, expected) in [
-        // Each failure quadruples the back-off, up to a day or an hour.
+        // Each failure quadruples the back-off. The cap is a day after a permanent failure, and an
+        // hour after a transient one.
         (1, PERMANENT, NO_EXPIRY, MINUTE),
         (3, PERMANENT, NO_EXPIRY, 16 * MINUTE),
         (u32::MAX, PERMANENT, NO_EXPIRY, DAY),
         (9, TRANSIENT, NO_EXPIRY, HOUR),
-        // The cap is a quarter of the time from the expiry, but at least a minute.
+        // Near the expiry, before or after it, the cap shrinks to a quarter of the time between now
+        // and the expiry, but not below a minute.
         (9, PERMANENT, expires_in(30 * DAY), DAY),
         (9, PERMANENT, expires_in(4 * HOUR), HOUR),
         (9, PERMANENT, expires_in(5), MINUTE),
@@ -193,7 +195,7 @@ impl RepeatedRequests {
 #[test]
 fn repeated_certificates_for_the_same_hosts_are_limited_unless_renewal_is_due() {
     // Three certificates for the same hosts may be issued at once, and two more after pauses of 34
-    // hours. That is the limit for a week (168 hours).
+    // hours. Five is the limit for a week, so the sixth waits until the first is 168 hours old.
     let hourly = RepeatedRequests {
         lifetime: 90 * DAY,
         suggested_renewal: None,
@@ -202,14 +204,16 @@ fn repeated_certificates_for_the_same_hosts_are_limited_unless_renewal_is_due() 
     };
     assert_eq!(hourly.issue_hours(), [0, 1, 2, 36, 70, 168]);
 
-    // Secrets for the same hosts share the limit.
+    // Secrets for the same hosts share the limit. The third certificate now comes at hour 1, so the
+    // two pauses end an hour earlier.
     let two_secrets = RepeatedRequests {
         secrets: &["a", "b"],
         ..hourly
     };
     assert_eq!(two_secrets.issue_hours(), [0, 0, 1, 35, 69, 168]);
 
-    // The certificate of hour 70 is due at half its lifetime, which ends the limit early.
+    // The certificate of hour 70 is due for renewal after half its lifetime, at hour 150. A renewal
+    // that is due does not have to wait for the end of the week.
     let short_lived = RepeatedRequests {
         lifetime: 160 * HOUR,
         ..hourly
@@ -250,8 +254,8 @@ fn stored_duplicates_and_released_hosts_are_read_without_loss() {
     let request = wanted("web", &["a.test"]);
     let (until, _) = ledger.limit(&request, &config(), at(60)).unwrap();
     assert_eq!(until, at(34 * HOUR));
-    // The namespace had validated `a.test`, and has just stopped requesting it. It gets that host
-    // back by requesting it again. It has never validated `b.test`.
+    // The namespace had validated `a.test`, and has just stopped requesting it. When requested
+    // again, `a.test` counts as validated once more. `b.test` was never validated.
     let is_taken_by_another_namespace = |_: &str| false;
     let requested = ["a.test", "b.test"].into();
     ledger.update_proved_hosts(&requested, is_taken_by_another_namespace, at(60));

@@ -33,7 +33,8 @@ const NO_HOSTNAME: &str = "";
 const ON_NODES: bool = true;
 const OWN_ADDRESS: bool = false;
 
-/// The value of `caravel.io/ingress-claims` for an Ingress whose only host has this rank.
+/// The value of `caravel.io/ingress-claims` for an Ingress whose only host has this rank. For
+/// example, `r5x1` means that one host was first named at revision 5.
 fn ingress_claims(rank: usize) -> String {
     format!("r{rank}x1")
 }
@@ -188,7 +189,8 @@ async fn check(histories: &[&[Step]]) {
 #[rustfmt::skip] // a table
 async fn a_proved_host_stays_with_its_namespace_while_it_is_requested() {
     check(&[
-        // The Gateway of `a` keeps the host against an Ingress of `b`, and still renews on day 71.
+        // The Gateway of `a` keeps the host against an Ingress of `b`. It also gets the renewal,
+        // which the fake CA suggests for day 70.
         &[Gateway("a", REQUESTS), Gets("a", ISSUED), Ingress("b", REQUESTS), Gets("a", NO_EVENT), Gets("b", PROVED_BY_OTHER), At(71 * DAY), Gets("a", ISSUED)],
         // A typo in the annotation does not cost `a` the host.
         &[Ingress("a", REQUESTS), Gets("a", ISSUED), Ingress("b", REQUESTS), Ingress("a", MISSPELLED), Gets("a", "must be true or false"), Gets("b", PROVED_BY_OTHER)],
@@ -224,13 +226,13 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
 #[tokio::test]
 #[rustfmt::skip] // a table
 async fn proof_and_renewal_time_survive_a_short_gap_in_requesting_the_host() {
-    let issued = [Ingress("a", REQUESTS), Gets("a", ISSUED), Gateway("b", ONLY_NAMES)];
-    // The certificate is renewed after day 70, as the CA suggested. If the suggestion had been lost
-    // in the gap, the certificate would be renewed on day 60.
-    let kept = [Ingress("a", REQUESTS), Gets("a", NO_EVENT), Gateway("b", REQUESTS), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", NO_EVENT), At(71 * DAY), Gets("a", ISSUED)];
-    // `issued` gives `a` the certificate, and lets `b` name the host. During `gap`, `a` does not
-    // validly request the host. `kept` checks that `a` has lost nothing.
-    let history = |gap: &[Step]| [&issued, gap, &kept].concat();
+    // Before the gap, `a` gets the certificate, and `b` names the host.
+    let before_gap = [Ingress("a", REQUESTS), Gets("a", ISSUED), Gateway("b", ONLY_NAMES)];
+    // After the gap, `a` must have lost nothing: `b` is refused, and the renewal comes after day
+    // 70, as the CA suggested. Without that suggestion, the renewal would come on day 60.
+    let after_gap = [Ingress("a", REQUESTS), Gets("a", NO_EVENT), Gateway("b", REQUESTS), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", NO_EVENT), At(71 * DAY), Gets("a", ISSUED)];
+    // During `gap`, `a` does not validly request the host.
+    let history = |gap: &[Step]| [&before_gap, gap, &after_gap].concat();
     check(&[
         &history(&[Ingress("a", MISSPELLED), Gets("a", "must be true or false")]),
         &history(&[Ingress("a", ONLY_NAMES), Gets("a", NO_EVENT)]),
