@@ -194,7 +194,8 @@ fn changed_drivers<'a>(
         .allocation
         .as_ref()
         .and_then(|allocation| allocation.devices.as_ref()?.results.as_ref());
-    // A valid allocation has at most 32 results.
+    // A valid allocation has at most 32 results. Ignoring any more bounds the work for an invalid
+    // one, because each driver costs a comparison and possibly an authorization.
     let drivers = results
         .into_iter()
         .flatten()

@@ -5,9 +5,9 @@
 //! writes, a watch that has just written waits for the end of the current tick, and then sends all
 //! its new events at once. A watch that was quiet never waits.
 //!
-//! A tick normally lasts as long as the estimated CPU time of the previous tick's writes. It lasts
-//! the full 10 ms if the previous tick had many writes and also a *joint commit*. A joint commit is
-//! a datastore commit with the changes of several clients, and is a sign of high load.
+//! The more writes a tick had, the longer the next tick lasts: 20 µs for each write, up to 10 ms.
+//! A *joint commit* is a datastore commit with the changes of several clients, and is a sign of
+//! high load. If a tick had a joint commit and over 32 writes, the next tick lasts the full 10 ms.
 //!
 //! ```text
 //! 10 watches, one event each millisecond: no event waits
@@ -57,7 +57,7 @@ impl Tick {
     /// The tick that follows this one. It is started by the first write after this tick's end,
     /// which happens at `now`.
     fn next(&self, now: Instant) -> Tick {
-        // After a pause, this tick's count says nothing about the current load.
+        // If this tick ended long ago, its count of writes says nothing about the current load.
         let follows_closely = self.end.is_some_and(|end| now - end < LONGEST_TICK);
         let batching_period = if self.saw_joint_commit && self.writes > BUSY_WRITES {
             LONGEST_TICK
@@ -126,7 +126,8 @@ mod tests {
             // The next commit comes only after the tick has ended.
             (100, 5, 1, 0),
             (1000, 50, 5, 0),
-            // The tick grows with the number of writes, up to `LONGEST_TICK`.
+            // Each watch writes once in a tick, so the ticks last 2, 6 and 10 ms. The first event
+            // that must wait arrives 1 ms into the tick, and waits for the rest of the tick.
             (100, 1, 1, 1),
             (300, 1, 1, 5),
             (1000, 1, 1, 9),

@@ -5,7 +5,8 @@
 //! the holder that uses the most has its new requests refused, or its running ones cancelled.
 //!
 //! A body is charged as its bytes arrive, so a client that only announces a large body takes
-//! nothing from others.
+//! nothing from others. A large body also needs a *reservation* of its announced size. Reservations
+//! take no memory from the pool. They only limit how many large bodies one holder sends at once.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -29,8 +30,9 @@ fn pool_bytes() -> usize {
     MAX_POOL_BYTES.min(memory::REQUEST_BODIES.bytes())
 }
 
-/// A large body reserves its announced size, and waits while its holder's reservations would exceed
-/// this limit. Otherwise a burst would fill the pool with partial bodies, and none would finish.
+/// The limit on the sum of one holder's reservations. If a holder sent many large bodies at once,
+/// their first parts would fill the pool, and none could finish. So a body waits until its whole
+/// announced size fits within this limit.
 /// With a pool of 192 MiB, for example, a holder can send 42 bodies of 3 MiB at once.
 fn max_reserved_bytes() -> usize {
     pool_bytes() / 3 * 2
@@ -78,8 +80,8 @@ impl Inbox {
         })
     }
 
-    /// Charges a request whose body outlives its handler. `abort` is cancelled if a holder that
-    /// uses less memory needs some.
+    /// Charges a request whose body outlives its handler. `abort` is cancelled if the pool is full
+    /// and must make room for a holder that uses less memory.
     pub(crate) fn open_stream(
         &self,
         holder: Holder,
@@ -164,6 +166,7 @@ mod tests {
             let inbox = Inbox::default();
             let greedy = flood(&inbox, "greedy", received);
             let accomplice = flood(&inbox, "accomplice", received);
+            // The first user starts at least as many bodies as its reservations allow.
             assert!(greedy.len() >= max_reserved_bytes() / BODY);
             assert!(inbox.pool.used() <= MAX_POOL_BYTES);
             // A third user can still send whole bodies.

@@ -2,12 +2,12 @@
 //! holder and in total. A *holder* is a user, the namespace of a service account, or the address of
 //! an anonymous client.
 //!
-//! A response's bytes are counted until hyper has dropped its last reference to them.
+//! The [`Outbox`] counts a response's bytes until hyper has dropped its last reference to them.
 //!
-//! Once a second, a *sweep* aborts the responses that have made no progress for [`STALL_TIMEOUT`].
-//! The outbox is *full* while more than [`total_limit`] bytes are in use. A holder is then *over
-//! its share* if it has at least half as many unread bytes as the largest holder. Such a holder's
-//! stalled responses are aborted sooner, and its requests get 429.
+//! Once a second, [`Outbox::sweep`] aborts the responses that have made no progress for
+//! [`STALL_TIMEOUT`]. The outbox is *full* while more than [`total_limit`] bytes are in use. A
+//! holder is then *over its share* if it has at least half as many unread bytes as the largest
+//! holder. Such a holder's stalled responses are aborted sooner, and its requests get 429.
 //!
 //! ```text
 //! namespace a has 280 MiB unread: it gets 429, and its stalled responses are aborted after 5 s
@@ -123,9 +123,10 @@ struct ResponseState {
     client: Client,
     /// Aborts only this response's HTTP/2 stream.
     stream: CancellationToken,
-    begun: Instant,
+    sending_since: Instant,
     long_running: Option<LongRunning>,
     holder: Holder,
+    /// The handler's statement of the memory that the response uses besides its frames.
     footprint: Footprint,
     bytes: AtomicU64,
     seat: Mutex<Option<Arc<dyn Send + Sync>>>,
@@ -166,14 +167,15 @@ impl Outbox {
 
     /// Refuses a holder that is over its share with 429.
     pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
-        // Only the periodic sweep is told the size of the old revisions.
-        let superseded = 0;
-        if self.is_over(superseded) {
+        // Responses can also keep old revisions of objects in memory. Their size is not known here,
+        // so it counts as zero until the next periodic sweep.
+        let old_revision_bytes = 0;
+        if self.is_over(old_revision_bytes) {
             let was_full = self.full.swap(true, Relaxed);
             if !was_full {
                 // Sweep now, so that a burst of requests is refused without waiting for the next
                 // periodic sweep.
-                self.sweep(superseded);
+                self.sweep(old_revision_bytes);
             }
         }
         if self.full.load(Relaxed) && self.over_share.lock().contains(holder) {
@@ -204,7 +206,7 @@ impl Outbox {
             outbox: self.clone(),
             client: client.clone(),
             stream,
-            begun: Instant::now(),
+            sending_since: Instant::now(),
             long_running,
             holder: response.extensions_mut().remove().unwrap_or_default(),
             footprint,
@@ -228,21 +230,21 @@ impl Outbox {
         }))
     }
 
-    /// Whether the limit is exceeded. `superseded` is the size of the old revisions of objects that
-    /// stay in memory only because readers, such as list responses, still refer to (*pin*) them.
-    pub(crate) fn is_over(&self, superseded: u64) -> bool {
-        self.bytes.load(Relaxed) + superseded > total_limit()
+    /// Whether the limit is exceeded. A slow list response still refers to (*pins*) objects that
+    /// the store has replaced since. `old_revision_bytes` is the size of all such old revisions.
+    pub(crate) fn is_over(&self, old_revision_bytes: u64) -> bool {
+        self.bytes.load(Relaxed) + old_revision_bytes > total_limit()
     }
 
-    /// Aborts the stalled responses, and returns their number. Call it once a second. `superseded`
-    /// is the size of the old revisions of objects that readers keep in memory.
-    pub(crate) fn sweep(&self, superseded: u64) -> usize {
-        let full = self.is_over(superseded);
+    /// Aborts the stalled responses, and returns their number. Call it once a second.
+    /// `old_revision_bytes` is as in [`Self::is_over`].
+    pub(crate) fn sweep(&self, old_revision_bytes: u64) -> usize {
+        let full = self.is_over(old_revision_bytes);
         self.full.store(full, Relaxed);
         let responses = self.unfinished_responses();
         responses.iter().for_each(|state| state.free_seat_if_slow());
         let over_share = if full {
-            largest_holders(&responses, superseded)
+            largest_holders(&responses, old_revision_bytes)
         } else {
             HashSet::new()
         };
@@ -282,9 +284,9 @@ impl Outbox {
     }
 }
 
-/// The holders with at least half as many bytes as the largest holder. `superseded` is the size of
-/// the old revisions that responses still pin.
-fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet<Holder> {
+/// The holders with at least half as many bytes as the largest holder. `old_revision_bytes` is the
+/// size of the old revisions that responses still pin.
+fn largest_holders(responses: &[Arc<ResponseState>], old_revision_bytes: u64) -> HashSet<Holder> {
     #[derive(Default)]
     struct Usage {
         unread: u64,
@@ -298,9 +300,9 @@ fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet
             holder_usage.pinned += state.footprint.pinned as u64;
         }
     }
-    // Only the total of superseded bytes is known, and not who pins them. So each holder is charged
-    // for the objects that its waiting responses pin, up to that total.
-    let size = |usage: &Usage| usage.unread + superseded.min(usage.pinned);
+    // Only the total size of the old revisions is known, and not who pins them. So each holder is
+    // charged for the objects that its waiting responses pin, up to that total.
+    let size = |usage: &Usage| usage.unread + old_revision_bytes.min(usage.pinned);
     let largest = usage.values().map(size).max().unwrap_or(0);
     usage.retain(|_, holder_usage| 2 * size(holder_usage) >= largest.max(1));
     usage.into_keys().cloned().collect()
@@ -308,7 +310,7 @@ fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet
 
 impl ResponseState {
     fn free_seat_if_slow(&self) {
-        if self.pending.load(Relaxed) > 0 && self.begun.elapsed() >= SEAT_TIMEOUT {
+        if self.pending.load(Relaxed) > 0 && self.sending_since.elapsed() >= SEAT_TIMEOUT {
             let seat = self.seat.lock().take();
             drop(seat);
         }
@@ -333,7 +335,7 @@ impl ResponseState {
         let is_stalled =
             Duration::from_millis(stalled_for) >= short_timeout.unwrap_or(STALL_TIMEOUT);
         let has_deadline = is_over_share && self.long_running.is_none();
-        is_stalled || (has_deadline && self.begun.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
+        is_stalled || (has_deadline && self.sending_since.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
     }
 
     /// Resets the stream. If that was done before and the response still holds memory, closes the connection.
@@ -449,7 +451,8 @@ impl http_body::Body for TrackedBody {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            // A shared buffer, such as an event for all watchers, costs no extra memory.
+            // A buffer that other responses share, such as an event for all watchers, is not
+            // counted. With `owns_frames`, the buffer's other references are this response's own.
             let is_unshared = self.state.footprint.owns_frames || self.rest.is_unique();
             let bytes = if is_unshared { self.rest.len() } else { 0 };
             self.memory = Some(FrameMemory::new(&self.state, bytes));

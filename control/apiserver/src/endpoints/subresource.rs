@@ -37,7 +37,7 @@ pub(crate) async fn decode_body<T: Codec + k8s_openapi::Resource>(
 }
 
 /// Decodes a body as a JSON value, for kinds whose versions share one handler. `definition` is the
-/// name of the kind's OpenAPI schema.
+/// name of the kind's OpenAPI schema. With an empty name, the body is decoded without a schema.
 pub(crate) async fn decode_body_as_value(
     context: &RequestContext,
     body: Body,
@@ -198,6 +198,7 @@ pub(crate) async fn bind(
     // `admit_typed` returns the Binding after mutations, or `None` if no webhook or policy applies.
     let admitted = writer.admit_typed(target, binding).await?;
     let binding = admitted.as_ref().unwrap_or(binding);
+    // A mutation may have removed the node's name, so check the name here too.
     let node = binding.target.name.clone().unwrap_or_default();
     if node.is_empty() {
         let required = FieldError::required(&Path::new("target").child("name"), "");
@@ -211,6 +212,7 @@ pub(crate) async fn bind(
     writer
         .update(
             Request::update(target),
+            // No client may change a pod's node, so this counts as the server's own change.
             Origin::Server,
             |current: &Current<'_>| {
                 let mut object = current.copy();
@@ -368,7 +370,8 @@ pub(crate) async fn evict(
         let options = options.map_or_else(|| "{}".to_owned(), Value::to_string);
         DeleteOptions::parse(options.as_bytes(), &context.query)
     };
-    // The options are parsed twice: admission must know of a dry run, and may then mutate them.
+    // Parse the options before admission, because webhooks must be told of a dry run. Parse them
+    // again afterwards, because a webhook or policy may have changed them.
     writer.options.dry_run |= parse(&eviction)?.dry_run;
     let admitted = writer.admit_body(target, &|| eviction.clone()).await?;
     let options = parse(admitted.as_ref().unwrap_or(&eviction))?;

@@ -66,7 +66,8 @@ impl AuditLog {
 
 /// A message to the thread that writes the log.
 pub(crate) enum Job {
-    /// A serialized record, and the permits that account for its request and response bodies.
+    /// A serialized record, and permits that count its bodies against `MAX_QUEUED_BODY_BYTES`
+    /// until the record is written.
     Line(Vec<u8>, Vec<Permit<Holder>>),
     /// Asks the thread to signal on this channel once it has written all earlier records to the
     /// kernel.
@@ -80,9 +81,9 @@ pub(crate) struct Log {
     policy: Option<Arc<AuditPolicy>>,
     /// Limits the bytes of bodies in queued records, fairly among *holders*: the users or
     /// namespaces that sent the requests. When the pool is full, the holder with the most queued
-    /// bytes has its new records written without bodies. The pool may revoke that holder's permits
-    /// to make room for another holder. Revocation only changes the accounting: a record that is
-    /// already queued keeps its bodies.
+    /// bytes has its new records written without bodies. To make room for another holder, the pool
+    /// may stop counting some of the largest holder's bytes. Those bytes stay in memory, because a
+    /// queued record keeps its bodies.
     body_bytes: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
@@ -204,8 +205,8 @@ impl PendingEvent {
         self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
 
-    /// Builds the record of a stage, unless the policy omits that stage. The bodies are left out if
-    /// too many bytes of bodies are already queued.
+    /// Builds the log line of a stage, unless the policy omits that stage. The bodies are left out
+    /// if too many bytes of bodies are already queued.
     fn record(&mut self, stage: Stage) -> Option<Job> {
         if !self.verdict.records(stage) {
             return None;
@@ -285,12 +286,13 @@ impl AuditContext {
                 request: None,
                 response: None,
             });
+            // The user is not known yet. `authenticated` selects the rule again, and sets `holder`.
             pending.apply_policy(None, context);
             pending
         }))
     }
 
-    /// Records the name of the object that the request created.
+    /// Adds the name of the created object to the event.
     pub(crate) fn created(&mut self, name: &str) {
         if let Some(pending) = &mut self.0 {
             pending.event.created(name);
@@ -340,14 +342,14 @@ impl AuditContext {
         }
     }
 
-    /// Records the impersonated user.
+    /// Adds the impersonated user to the event.
     pub(crate) fn impersonates(&mut self, user: &UserInfo) {
         if let Some(pending) = &mut self.0 {
             pending.event.impersonates(user);
         }
     }
 
-    /// Records the authorizer's decision and its reason.
+    /// Adds the authorizer's decision and its reason to the event.
     pub(crate) fn record_decision(&mut self, allowed: bool, reason: &str) {
         if let Some(pending) = &mut self.0 {
             pending.event.record_decision(allowed, reason);
@@ -443,7 +445,7 @@ pub(crate) struct Writer {
     queue: mpsc::Receiver<Job>,
     file: file::Rotating,
     errors: IntCounter,
-    /// The warning to the operator that the log cannot be written. Dropping it withdraws it.
+    /// The warning to the operator that the log cannot be written. It shows until it is dropped.
     warning: Option<Warning>,
 }
 

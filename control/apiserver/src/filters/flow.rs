@@ -54,7 +54,8 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct FlowControl {
     capacity: Arc<Capacity>,
     loaded: RwLock<LoadedConfig>,
-    /// The newest revision at which `loaded` is known to be current.
+    /// The newest store revision that was checked for a changed configuration. A request at this
+    /// revision or an older one skips the check.
     current_at: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
@@ -76,7 +77,8 @@ struct LoadedConfig {
     config: Config,
 }
 
-/// The seats and queues. Each seat and each queued request refers to them, to leave when dropped.
+/// The seats and queues. Each `Seat` and `QueuePosition` holds a reference to this, so that
+/// dropping one can free its seat or its place in the queue.
 struct Capacity {
     pool: Mutex<SeatPool<Waiter>>,
 }
@@ -234,6 +236,7 @@ impl FlowControl {
         user: &UserInfo,
         info: &RequestInfo,
     ) -> (u64, Option<OwnFlow>) {
+        // `shared_by_namespace` is empty, except for the flow that a namespace's accounts share.
         let hash = |distinguisher: &str, shared_by_namespace: &str| {
             self.hasher
                 .hash_one((&schema.name, (distinguisher, shared_by_namespace)))
@@ -490,7 +493,9 @@ mod tests {
         // of one list in milliseconds, and whether any list is rejected.
         for (nodes, lists, time, is_rejected) in [
             (1000, 5, 20, false),
+            // Only 16 lists of one node may wait in `relists`. The rest overflow the flow's queues.
             (1, 1000, 20, true),
+            // These lists are so slow that the wait times out.
             (1000, 5, 1000, true),
         ] {
             let control = Arc::new(flow_control().0);
@@ -528,7 +533,7 @@ mod tests {
         let users = accounts.iter().cycle().take(10_000);
         let mut flood = Vec::from_iter(users.map(|user| enter(&control, user, &info).boxed()));
         let finished = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
-        // The namespace gets at most 5 flows, each with 6 queues of 50 requests.
+        // Four accounts get their own flow, and the rest share one. A flow has 6 queues of 50.
         assert!(flood.len() - finished.len() <= 5 * 6 * 50);
         let queued = enter(&control, &other, &info).now_or_never();
         assert!(queued.is_none(), "another namespace is queued, not refused");

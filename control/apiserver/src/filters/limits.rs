@@ -40,8 +40,8 @@ pub(crate) struct Limits {
     pub metrics: Arc<Metrics>,
 }
 
-/// Acquires what the request needs, and runs `handler`. It sets `flow_schema` even if the request
-/// is then refused.
+/// Acquires what the request needs, and runs `handler`. `flow_schema` is an output: the request's
+/// FlowSchema is stored there once it is known, even if the request is then refused.
 pub(super) async fn enforce<F>(
     limits: &Limits,
     context: &RequestContext,
@@ -53,11 +53,13 @@ where
     F: Future<Output = Result<Response<Body>, ApiError>>,
 {
     let holder = context.holder();
+    // Large requests are moved off the async workers. That work is charged to the holder too.
     offload::charge_to(holder.clone());
     let count_termination =
         |error: &ApiError| metrics::terminated(&limits.metrics, context, "apiserver", error);
     // Reject the request if its holder has too many unread responses.
     pools::admit_response(limits, context, &holder).inspect_err(count_termination)?;
+    // This is `None` unless the request is long-running or upgrades its connection.
     let slot = pools::open_stream(limits, context, &holder, &mut request)
         .inspect_err(count_termination)?;
     if context.is_long_running() {
@@ -81,8 +83,9 @@ where
         .and_then(|read| read.map_err(ApiError::from))
         .inspect_err(count_termination)?;
 
-    // During each of the next three waits, the server revokes the body's memory if a holder that
-    // uses less needs the space. The request then fails.
+    // The request keeps its body in memory during the next three waits. If that memory runs short,
+    // the server may take it away in favour of a holder that uses less. `unless_revoked` then ends
+    // the wait, and the request fails.
     let wait_for_memory = decoding::reserve(limits, context, &holder, &mut request, deadline);
     let decoding_memory = pools::unless_revoked(body_memory.as_ref(), wait_for_memory)
         .await
@@ -95,6 +98,7 @@ where
         .await
         .inspect_err(count_termination)?;
     // Only a few requests at a time may work on an object that takes megabytes once decoded.
+    // Such a request waits for its turn here, and any other continues at once.
     let _turn = pools::unless_revoked(
         body_memory.as_ref(),
         decoding_memory.turn(context, deadline),

@@ -44,13 +44,14 @@ type Outcome = Result<Committed, CommitError>;
 /// demand, and keeps it only while it is in use.
 #[derive(Default)]
 pub(crate) struct QuotaBatches {
-    /// For each namespace, the lock that a batch holds during its turn. The lock protects the
-    /// latest revision that a batch has committed or conflicted with. The next batch starts from at
-    /// least that revision.
+    /// For each namespace, the lock that a batch holds during its turn. The lock protects a
+    /// revision. A batch must see the `status.used` that the previous batch wrote, so it waits
+    /// until this server's store has reached that revision. Each commit or conflict raises the
+    /// revision.
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
-    /// The newest batch for each namespace and *epoch*. A controller's write carries the Raft term
-    /// of its leader as its epoch, and an ordinary client's write has no epoch. Writes with
-    /// different epochs need separate batches, because a transaction has only one epoch.
+    /// The newest batch for each namespace and *epoch*, which is a leader's Raft term. A
+    /// controller's write carries the epoch in which the controller runs, and an ordinary client's
+    /// write carries none. A transaction has only one epoch, so each epoch needs its own batches.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
     /// For each namespace, a semaphore that limits the total bytes of its large writes in progress.
     large_write_budgets: Keyed<String, Semaphore>,
@@ -89,6 +90,7 @@ impl QuotaBatches {
         quota: Option<&Key>,
     ) -> Option<OwnedSemaphorePermit> {
         let quota = quota?;
+        // A write counts as large here from the size `MEDIUM`.
         if size < write_queue::MEDIUM {
             return None;
         }
@@ -170,16 +172,16 @@ impl Batch {
         let waiting = Arc::new(Mutex::new(Some(Waiting::default())));
         let waiting_at_turn = waiting.clone();
         let done = async move {
-            let mut latest = turn.lock().await;
+            let mut min_revision = turn.lock().await;
             // Taking the writes leaves `None`, which closes the batch.
             let writes = waiting_at_turn.lock().take().unwrap_or_default().writes;
             for _ in 0..MAX_ATTEMPTS {
                 let snapshot = store
-                    .at_least(*latest, Instant::now() + CATCH_UP_TIMEOUT)
+                    .at_least(*min_revision, Instant::now() + CATCH_UP_TIMEOUT)
                     .await;
                 let snapshot =
                     snapshot.map_err(|error| ApiError::too_new(error.asked, error.current))?;
-                *latest = snapshot.revision();
+                *min_revision = snapshot.revision();
                 let (txn, accepted) = merge(&snapshot, &writes)?;
                 if accepted.is_empty() {
                     // Every write was deferred, was cancelled, or has a conflict of its own.
@@ -190,19 +192,19 @@ impl Batch {
                     // reports no revision, but it must be at least one revision later than the
                     // snapshot.
                     Err(CommitError::Conflict(_, found)) => {
-                        *latest = found.max(Revision(latest.0 + 1))
+                        *min_revision = found.max(Revision(min_revision.0 + 1))
                     }
                     // A success, or any other error, is the result of all accepted writes.
                     outcome => {
                         if let Ok(committed) = &outcome {
-                            *latest = committed.revision;
+                            *min_revision = committed.revision;
                         }
                         distribute(&outcome, &accepted);
                         break;
                     }
                 }
             }
-            Ok(*latest)
+            Ok(*min_revision)
         };
         Self {
             waiting,

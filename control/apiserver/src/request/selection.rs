@@ -17,8 +17,8 @@ use std::sync::Arc;
 /// A key range with up to this many objects is scanned without an index. Using an index would make
 /// the store build and maintain it for all objects of the kind.
 const SCAN_LIMIT: usize = 64;
-/// The cost of visiting an entry, or of testing it against one requirement. [`offload`], which
-/// moves expensive work off the async worker threads, measures costs in bytes of JSON to decode.
+/// [`offload`] moves expensive work off the async worker threads, and measures work in bytes of
+/// JSON to decode. Visiting an entry, or testing it against one requirement, counts as this many.
 const VISIT_COST: usize = 8;
 
 const NAME: &str = "metadata.name";
@@ -244,6 +244,7 @@ impl Selection {
     /// The keys that a request for the collection in `namespace` covers.
     pub(crate) fn range(&self, namespace: &str) -> KeyRange {
         let resource_type: &ResourceType = &self.resource_type;
+        // A name gives a single key, unless the request spans all namespaces.
         match self.required_value(NAME) {
             Some(name) if !resource_type.is_namespaced() || !namespace.is_empty() => {
                 KeyRange::one(&resource_type.key(namespace, name))
@@ -328,6 +329,7 @@ impl Selection {
         let range = self.narrowed(range);
         let mut indexed_labels = self.labels.clone();
         indexed_labels.requirements.retain(requires_listed_value);
+        // The meter adds up the costs, so that a long scan is moved off the async worker threads.
         let mut meter = Meter::default();
         let mut found = Vec::new();
         for entry in self.candidates(snapshot, &range, &indexed_labels).await {
@@ -399,6 +401,7 @@ impl Selection {
             return Box::new(snapshot.list(range));
         };
         // Reading the index decodes every object that has changed since the index was last read.
+        // That may be many objects, so move this request off the async worker threads first.
         offload::reserve(offload::LARGE).await;
         let index_name = format!("field {:x}", field.id());
         let field = field.clone();

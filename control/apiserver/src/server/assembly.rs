@@ -81,6 +81,7 @@ impl ApiServer {
                 streams: shared.streams,
             },
             datastore_quota: shared.pipeline.datastore_quota.clone(),
+            // The parts of the server that its in-process clients use.
             loopback: Arc::new(Loopback {
                 pipeline: shared.pipeline,
                 stack: stack.clone(),
@@ -181,6 +182,7 @@ fn build_pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline,
             metrics: dynamic::metrics::Metrics::new(&config.metrics)?,
         }),
         converter,
+        // Limits the memory for decoding objects.
         decoding: Arc::default(),
         datastore_quota: Arc::default(),
         quota_batches: Default::default(),
@@ -214,6 +216,7 @@ fn build_router(config: &Config, shared: &Shared) -> Result<Router, ConfigError>
         watches: Watches {
             store: store.clone(),
             converter: pipeline.converter.clone(),
+            // Under load, delays busy watches briefly, so that one write carries several events.
             coalescer: Default::default(),
             metrics: shared.metrics.requests.clone(),
             shutting_down: shutting_down.clone(),

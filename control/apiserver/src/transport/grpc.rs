@@ -114,6 +114,7 @@ pub(crate) async fn call(grpc: &Grpc, request: Request<Body>) -> Response<Body> 
     let mut response = respond(grpc, request).await;
     let headers = response.headers_mut();
     status::limit_message(headers);
+    // tonic's list of accepted compressions is replaced by the list that `message` accepts.
     if let Some(encodings) = headers.get_mut("grpc-accept-encoding") {
         *encodings = HeaderValue::from_static(message::ENCODINGS);
     }
@@ -134,7 +135,7 @@ async fn respond(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
         .unwrap_or_else(refused);
     // The call's resources are charged to its *holder*: a user, a namespace or a client address.
     response.extensions_mut().insert(context.holder());
-    // A call is still aborted during its response if the caller's credentials are revoked.
+    // A response can last long. Abort it if the caller's credentials are revoked meanwhile.
     context.keep_revocable(response)
 }
 
@@ -225,6 +226,7 @@ async fn serve(
         }
         error => message::refusal(&error),
     };
+    // This is `Some` for the calls in which the client sends several messages.
     let stream_limit = if path.starts_with(REFLECTION) {
         Some(message::MAX_SMALL_BYTES)
     } else if path == EXEC {
@@ -242,8 +244,9 @@ async fn serve(
         Some(charge.map_err(refusal)?)
     };
     let Ok(tonic_response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
-    // The reply has the parts of the response that an Objects handler cannot return through tonic.
-    // For a list, it has a whole response that is already encoded, which replaces tonic's.
+    // An Objects handler cannot return everything through tonic, so it leaves the rest in its
+    // `Call`, as `reply`. For a list, that is a whole response, already encoded, which replaces
+    // tonic's.
     let reply = objects_call
         .map(|call| call.take_reply())
         .unwrap_or_default();
@@ -261,7 +264,8 @@ async fn serve(
         response
     });
     // Clients limit the size of metadata, and the details of a failure can fill that limit. So only
-    // a successful call gets further metadata. Its status is in the trailers, not in the headers.
+    // a successful call gets further metadata. A call has failed if `grpc-status` is already in the
+    // headers, because a successful call sends its status in the trailers.
     let has_failed = response.headers().contains_key(Status::GRPC_STATUS);
     if !has_failed {
         response.headers_mut().extend(reply.metadata);

@@ -63,7 +63,8 @@ tokio::task_local! {
     static STREAM: CancellationToken;
 }
 
-/// Runs each HTTP/2 stream as a task that can be aborted on its own. hyper then resets the stream and drops its buffered data.
+/// Runs each HTTP/2 stream as a task that can be aborted on its own. After an abort, hyper resets
+/// the stream and drops its buffered data.
 #[derive(Clone)]
 struct StreamExecutor {
     placement: Arc<Placement>,
@@ -197,6 +198,7 @@ pub(crate) async fn serve(
 struct Accepted {
     stream: TcpStream,
     address: SocketAddr,
+    /// Cancelling the token `client.close` closes this connection at once.
     client: Client,
     /// Counts this connection against the limit on connections.
     slot: Arc<Slot>,
@@ -256,6 +258,7 @@ async fn connection(
             let client = client.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
+            // A large request enlarges the read buffer, so the connection then counts for more.
             slot.request_arrived(buffered_body(&request));
             request.extensions_mut().insert(peer.clone());
             let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
@@ -285,7 +288,8 @@ async fn connection(
                 {
                     placement.renewed(renewal);
                 }
-                // The pacer has a separate queue for each class of response.
+                // The pacer has a separate queue for each class of response. A node service is a
+                // node's DNS server or Ingress proxy.
                 let class = match response.extensions().get::<LongRunning>() {
                     Some(LongRunning::Watch) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
@@ -321,7 +325,8 @@ async fn connection(
         }
     });
     tokio::select! {
-        // With the task-local `CLIENT`, an upgraded connection can notice a CA rotation too.
+        // An upgraded connection outlives this task, so `revoked` cannot close it. Its tunnel takes
+        // the CAs and the certificate from the task-local `CLIENT`, and does that check itself.
         done = CLIENT.scope(identity, serving.as_mut()) => return done,
         is_graceful = ends_gracefully => if !is_graceful {
             return Ok(());

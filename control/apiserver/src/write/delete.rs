@@ -171,7 +171,8 @@ impl Writer<'_> {
     ///
     /// 1. It loads the object, checks the preconditions, and runs admission.
     /// 2. `prepare` decides whether the object is removed now, or is kept and marked for deletion.
-    /// 3. It commits the removal or the marked object, and repeats that if a dependency changed.
+    /// 3. It commits the removal or the marked object. The commit is repeated if another object
+    ///    that admission relies on, such as a quota, has changed meanwhile.
     async fn delete_on(
         &self,
         snapshot: &Snapshot,
@@ -188,7 +189,8 @@ impl Writer<'_> {
         // A large object is processed off the async workers, and may wait for a permit.
         offload::reserve(entry.json.len()).await;
         let mut loaded = load(target, &entry, review.is_some())?;
-        // `new` is stored only if the object is kept. Its managedFields are encoded separately.
+        // `old` is the stored object. `new` is a copy that `prepare` marks for deletion, and is
+        // stored only if the object is kept. Its managedFields are taken from `loaded` later.
         let mut new = loaded.current().copy();
         new.meta_mut().managed_fields = None;
         let old = loaded.object.clone();
@@ -230,7 +232,8 @@ impl Writer<'_> {
                 Some(&loaded),
             )?),
         };
-        // The store caches the decoded form of a marked object. Only the first commit passes it on.
+        // The store can cache the decoded form of a marked object. The first commit consumes
+        // `to_cache`, so a repeated commit caches nothing.
         let mut to_cache = (encoded.is_some() && stored::is_cacheable(target)).then_some(new);
         let mut transaction = Transaction::new(self, admission);
         let revision = loop {
@@ -255,6 +258,7 @@ impl Writer<'_> {
                 Commit::DependencyChanged => {}
             }
         };
+        // `at` puts the revision into the JSON as its resourceVersion.
         let json = match encoded {
             Some(encoded) if self.options.dry_run => encoded.json,
             Some(encoded) => encoded.at(revision),
@@ -368,7 +372,7 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
         // A repeated deletion with a grace period can only move the timestamp to an earlier time.
         (Some(at), seconds) if seconds > 0 => {
             let current_seconds = meta.deletion_grace_period_seconds.unwrap_or(0);
-            // The object was only waiting because it was held, and no longer is.
+            // The object has no grace period left, and nothing holds it any more.
             if current_seconds == 0 && !held {
                 return Disposition::Remove;
             }

@@ -1,8 +1,9 @@
 //! Performs API writes for callers in this process, such as the built-in controllers. These writes
 //! bypass the HTTP request filters, so each write must itself reserve the memory for decoding.
 //!
-//! A `Target` names the object to write, and an `Input` is the new object. `offload::scope` and
-//! `offload::reserve` keep a costly write from blocking the async worker threads.
+//! A `Target` names the object to write, and an `Input` is the new object. A write reserves two
+//! things. `InProcess::reserve` waits for memory. `offload::reserve`, inside an `offload::scope`,
+//! waits for a turn at the CPU if the write is costly, and keeps it off the async workers.
 
 use super::input::Input;
 use super::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Writer, Written};
@@ -86,6 +87,7 @@ impl<'a> InProcess<'a> {
             let _reservation = self.reserve(&target, input.cost()).await;
             offload::reserve(input.cost()).await;
             let object = input.object(&target.resource_type)?;
+            // Of a kind with a conversion webhook, controllers change only the metadata.
             if target.subresource.is_empty() && conversion::has_webhook(&target.resource_type) {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }
@@ -119,7 +121,8 @@ impl<'a> InProcess<'a> {
             stored_object.meta().finalizers != meta.finalizers
                 || stored_object.meta().owner_references != meta.owner_references
         });
-        // `Origin::Server` is what keeps the stored version.
+        // An update with `Origin::Server` keeps the version that the object is stored in. With
+        // `Origin::Client`, the object is converted as for any API request.
         let origin = if is_garbage_collection {
             Origin::Server
         } else {
@@ -139,6 +142,7 @@ impl<'a> InProcess<'a> {
     /// If the kind has a conversion webhook, changes the target to the version that its object is
     /// stored in, so that the object can be read without the webhook.
     fn as_stored(self, target: Target) -> Target {
+        // Only a kind with a conversion webhook has `rules`.
         if conversion::rules(&target.resource_type).is_none() {
             return target;
         }

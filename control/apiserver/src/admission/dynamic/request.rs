@@ -90,7 +90,7 @@ impl NameAndLabels {
         old: Option<&dyn Object>,
     ) -> Self {
         let labels_of = |object: &dyn Object| match request.body_kind {
-            // A Scale has no labels.
+            // The only special body that is derived from these objects is a Scale, without labels.
             Some(_) => BTreeMap::new(),
             None => object.meta().labels.clone().unwrap_or_default(),
         };
@@ -230,8 +230,8 @@ impl<'a> Request<'a> {
         let is_namespace_selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            // A Namespace is matched by its own labels: the new ones, or the stored ones in a write
-            // to a subresource.
+            // A Namespace is matched by its own labels. `first` takes those of the new object, if
+            // there is one. In a write to a subresource, `last` takes those of the stored object.
             let labels = match self.target.subresource {
                 "" => name_and_labels.labels.first(),
                 _ => name_and_labels.labels.last(),
@@ -289,6 +289,7 @@ impl<'a> Request<'a> {
             "options": self.options,
         });
         let name = self.name(objects.new["metadata"]["name"].as_str());
+        // A request for a Namespace names that Namespace in `namespace` too.
         let namespace = if self.is_namespace() {
             name
         } else {
@@ -335,17 +336,17 @@ impl<'a> Request<'a> {
             Some(object) => Ok(version::to_value(resource_type, object)),
         };
         let (new, mut old) = (encode(new)?, encode(old)?);
-        // In a deletion, a custom resource is still in the version that it was stored in, so its
-        // conversion webhook, if it has one, must convert it to the request's version.
+        // In a deletion, a custom resource is still in the version that it was stored in. If the
+        // resource has a conversion webhook, that webhook must produce the request's version.
         if self.operation == "DELETE" && conversion::has_webhook(resource_type) {
-            // A conversion by webhook does not use the argument `from`.
+            // A webhook needs only the target version, so the same type also fills in for `from`.
             old = self.convert(old, resource_type, resource_type).await?;
         }
         Ok(NewAndOld::new(resource_type.clone(), new, Arc::new(old)))
     }
 
-    /// Decodes the mutated JSON. For a Scale, copies its replica count
-    /// into `object`.
+    /// Decodes the JSON that a webhook or policy has mutated. If the JSON is a Scale, returns a
+    /// copy of `object` with the Scale's replica count.
     pub(super) fn decode_mutated(
         &self,
         mutated: &Value,

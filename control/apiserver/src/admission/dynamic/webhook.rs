@@ -36,7 +36,7 @@ enum Verdict {
 struct Fetched {
     /// The webhook's response, or why the call has failed.
     response: Result<Response, String>,
-    /// Whether the result is that of an earlier attempt of this write, so that no call was made.
+    /// Whether an earlier result was reused, so that no call was made. See `fetch_response`.
     is_from_cache: bool,
 }
 
@@ -91,13 +91,13 @@ pub(super) async fn objects_if_matched(
     }
 }
 
-/// Returns the patched object, if the webhook sent a patch. `position` names the call in audit
-/// annotations.
+/// Calls the webhook, and returns the patched object if the webhook sent a patch. `call_id`, such
+/// as `round_0_index_2`, names the call in audit annotations.
 pub(super) async fn call(
     request: &Request<'_>,
     hook: &Webhook,
     objects: &NewAndOld,
-    position: &str,
+    call_id: &str,
 ) -> Result<Option<Value>, ApiError> {
     let started = Instant::now();
     let fetched = fetch_response(request, hook, objects).await;
@@ -112,7 +112,7 @@ pub(super) async fn call(
         Ok(Verdict::Patched(object)) => Ok(Some(object)),
         Ok(Verdict::Rejected(error)) => Err(error),
         Err(_) if ignores_failures(hook) => {
-            annotate_ignored_failure(request, hook, position);
+            annotate_ignored_failure(request, hook, call_id);
             Ok(None)
         }
         Err(why) => Err(ApiError::internal(format!(
@@ -122,8 +122,9 @@ pub(super) async fn call(
     }
 }
 
-/// Calls the webhook. If a write is retried and would send the same AdmissionRequest, the earlier
-/// result is reused.
+/// Calls the webhook, unless `request` already holds the result. The API server may retry a write,
+/// and admission then runs again. If the retry would send this webhook the same AdmissionRequest,
+/// the earlier response or error is reused.
 async fn fetch_response(request: &Request<'_>, hook: &Webhook, objects: &NewAndOld) -> Fetched {
     let admission_request = encode_admission_request(request, objects);
     // The memory address identifies the webhook.
@@ -258,7 +259,8 @@ fn apply_patch(
     }
 }
 
-/// Records a call in the webhook's `failure`, in the metrics and, if it has failed, in the log.
+/// Counts the call in the metrics. The error of a failed call is also logged, and is stored in
+/// `hook.failure`.
 fn record_call(
     request: &Request<'_>,
     hook: &Webhook,
@@ -288,14 +290,14 @@ fn record_call(
 }
 
 /// Notes in the audit record that the request was admitted although the call has failed.
-fn annotate_ignored_failure(request: &Request<'_>, hook: &Webhook, position: &str) {
+fn annotate_ignored_failure(request: &Request<'_>, hook: &Webhook, call_id: &str) {
     let phase = if hook.mutating {
         "mutation"
     } else {
         "validating"
     };
     request.annotate(
-        format!("failed-open.{phase}.webhook.admission.k8s.io/{position}"),
+        format!("failed-open.{phase}.webhook.admission.k8s.io/{call_id}"),
         &hook.spec.name,
     );
 }

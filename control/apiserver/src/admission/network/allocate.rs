@@ -68,7 +68,7 @@ fn valid_number(field: i32) -> Option<u16> {
     u16::try_from(field).ok().filter(|number| *number != 0)
 }
 
-/// The `nodePort` of an entry in `spec.ports`, if it is set. It may be invalid.
+/// Like [`node_port_of`], but also returns a number that is not a valid port, such as 70000.
 fn given_node_port(entry: &ServicePort) -> Option<i32> {
     entry.node_port.filter(|number| *number != 0)
 }
@@ -107,7 +107,7 @@ fn is_allocation(change: &Change) -> bool {
     let (Change::Put { key, .. } | Change::Delete { key, .. }) = change else {
         return false;
     };
-    // Any key of each kind will do, because only the prefixes are compared.
+    // Build a dummy key for a port and one for an address, only to get their prefixes.
     let any_port_key = port_key(0);
     let any_ip_key = ip_key([0; 4].into());
     key.kind_prefix() == any_port_key.kind_prefix() || key.kind_prefix() == any_ip_key.kind_prefix()
@@ -120,8 +120,9 @@ pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     };
     let addresses = cluster_ips::held_by(service).into_iter().map(ip_key);
     let keys = addresses.chain(node_ports_of(service).into_iter().map(port_key));
-    // An update that removes the last finalizer also deletes the Service. `admit` has then run, and
-    // may have added allocations to the transaction, which must not be committed.
+    // An update that removes the last finalizer also deletes the Service. `admit` has already run
+    // for that update, and may have allocated new addresses or ports. Drop those changes, or the
+    // allocations would outlive the Service.
     write.changes.retain(|change| !is_allocation(change));
     write.changes.extend(keys.map(|key| Change::Delete {
         key,
@@ -240,7 +241,8 @@ fn assign_node_ports(
     if auto_allocates {
         keep_node_ports(entries, &old_entries);
     }
-    // In a new Service, the TCP and UDP entries of one port share a node port, as in upstream.
+    // In a new Service, the TCP and UDP entries of one `port` share a node port, as in upstream.
+    // This map goes from the `port` to the shared `nodePort`, and stays empty in an update.
     let mut shared_by_port: BTreeMap<i32, i32> = BTreeMap::new();
     if is_create {
         for entry in entries.iter() {
@@ -331,6 +333,8 @@ fn assign_health_check_port(
         .health_check_node_port
         .or(previous)
         .or_else(|| pick_free_port(write, &[new_numbers, old_numbers].concat()).map(i32::from));
+    // The port is usable if no entry of `spec.ports` has it, and it either belongs to this Service
+    // already, or is in range and free.
     let is_usable = |number: &u16| {
         if new_numbers.contains(number) {
             return false;

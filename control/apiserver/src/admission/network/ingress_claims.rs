@@ -22,7 +22,8 @@ use caravel_store::{Entry, View};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::sync::Arc;
 
-/// The routing table of all built-in Ingresses, which the store keeps current with each snapshot.
+/// The routing table of all built-in Ingresses. As a `View`, it is an index that the store updates
+/// whenever an Ingress changes.
 #[derive(Clone, Default)]
 struct Routes {
     table: Table,
@@ -47,9 +48,10 @@ impl View for Routes {
 
 /// Updates the annotations.
 ///
-/// The date of a new claim is the `resourceVersion` that its write gives the Ingress. The next
-/// write changes that version, and so must first copy it into the annotation. That is why this
-/// function also runs for status writes.
+/// A claim is dated by the `resourceVersion` of the write that made it. That version is not known
+/// yet during admission, so the annotation only marks the claim as new, and the Ingress's own
+/// `resourceVersion` serves as the date. Any later write changes that version, and must first copy
+/// it into the annotation. That is why this function also runs for status writes.
 pub(crate) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -61,10 +63,11 @@ pub(crate) fn record(
     };
     let old = old.and_then(|old| old.typed());
     let find_class = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
-    // `is_served` tells whether the built-in controller serves a class.
+    // Record whether the Ingress's class is another name for the built-in class.
     record_alias(ingress, |name| is_served(name, find_class).unwrap_or(false));
     if !is_recorded_as_ours(ingress) {
-        // The Ingress belongs to another controller, so these calls remove the annotations.
+        // The Ingress belongs to another controller, so it has no served rules, extras or claims.
+        // Recording that removes the three annotations.
         let (no_rule_limit, extras_of_others) = (None, 0);
         served::record(ingress, no_rule_limit);
         extras::record(ingress, extras_of_others);

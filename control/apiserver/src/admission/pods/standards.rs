@@ -464,6 +464,7 @@ mod tests {
         let added =
             r#"container "c" must not include "NET_ADMIN" in securityContext.capabilities.add"#;
         let port = ("hostPort", r#"container "c" uses hostPort 80"#.to_owned());
+        // 1.19 adds the seccomp check, and 1.22 replaces the baseline's check of capabilities.
         assert_eq!(
             restricted_at(18),
             [("non-default capabilities", added.to_owned()), port]

@@ -129,7 +129,8 @@ async fn each_connection_and_the_total_are_limited() {
     let outbox = Outbox::new();
     let greedy = Client::new(CancellationToken::new());
     let mut sent = Vec::new();
-    // One connection is refused once it has more than 64 MiB unread.
+    // A connection's next response is refused once it has more than 64 MiB unread. Three responses
+    // are only 60 MiB, so a fourth is accepted and the fifth is refused.
     let refused = loop {
         let mut response = send(&outbox, &greedy, 20 * MB, NOT_LONG_RUNNING);
         // A body of another size is the 429 error.
@@ -141,6 +142,7 @@ async fn each_connection_and_the_total_are_limited() {
     };
     assert!(String::from_utf8_lossy(&refused).contains("TooManyRequests"));
     assert_eq!(sent.len(), 4);
+    // The outbox as a whole is not full yet, so it aborts nothing and admits new requests.
     assert!(outbox.sweep(NONE_SUPERSEDED) == 0 && outbox.admit(&Holder::Server).is_ok());
     // Superseded objects count too, and here they fill the outbox. Only the first response has made
     // progress, so the other three are aborted.
@@ -218,8 +220,9 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
     }
 }
 
-/// `PendingData::new` must set `last_progress` before it raises `pending`. Otherwise a concurrent
-/// sweep could take a response that has only begun to wait for one that has stalled.
+/// `PendingData::new` marks a response as waiting for its client by raising `pending`. It must set
+/// `last_progress` first. Otherwise a concurrent sweep could see a waiting response with an old
+/// `last_progress`, and abort it as stalled although it has only begun to wait.
 #[test]
 fn the_time_of_last_progress_is_set_before_data_counts_as_pending() {
     let mut outbox = Outbox::new();
@@ -232,6 +235,8 @@ fn the_time_of_last_progress_is_set_before_data_counts_as_pending() {
         .iter()
         .flat_map(|shard| shard.lock().clone());
     let states = Vec::from_iter(listed.filter_map(|state| state.upgrade()));
+    // One thread marks each response as waiting. This thread acts as the sweep: it reads
+    // `last_progress` as soon as it sees the mark.
     std::thread::scope(|scope| {
         let sender = scope.spawn(|| Vec::from_iter(states.iter().map(PendingData::new)));
         for state in &states {

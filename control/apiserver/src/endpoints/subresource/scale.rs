@@ -113,9 +113,9 @@ async fn get(
 }
 
 impl Change {
-    /// Applies the change to the Scale of the workload `object`. Then copies three things from the
-    /// new Scale to the workload: the replica count, its entries in managedFields, and the
-    /// resourceVersion, which is the precondition of the write.
+    /// Applies the change to the Scale of the workload `object`. Then copies from the new Scale to
+    /// the workload: the replica count, its entries in managedFields, the annotation that an
+    /// autoscaler has scaled to zero, and the resourceVersion, which is the write's precondition.
     fn apply_to(
         &self,
         object: &mut Value,
@@ -163,7 +163,8 @@ impl Change {
     }
 }
 
-/// Merges the `applied` Scale into `old` by server-side apply.
+/// Merges the `applied` Scale into `old` by server-side apply. `writer` has the request's options,
+/// and `manager` is the field manager under which the change is recorded.
 fn server_side_apply(
     writer: &Writer<'_>,
     manager: &managed::Writer<'_>,
@@ -174,8 +175,8 @@ fn server_side_apply(
     let merge = |force| managed::apply(Some(&old), applied, scale_type(), manager, force);
     let mut result = merge(writer.options.force.unwrap_or(false));
     // If the replicas have no recorded manager, Kubernetes reports a conflict with the placeholder
-    // `before-first-apply`. Earlier Caravel releases accepted such an apply, so it is forced, with
-    // a warning.
+    // `before-first-apply`. Earlier Caravel releases accepted such an apply, and clients may rely
+    // on that. So the merge is repeated with `force`, and the client gets a warning.
     let mut owners = old["metadata"]["managedFields"]
         .as_array()
         .into_iter()
@@ -237,9 +238,11 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     ))
 }
 
-/// Warns of unknown fields, or refuses them under strict validation. An apply without
-/// `spec.replicas` can scale the workload to zero, so such an apply must be a Scale without unknown
-/// fields. A misspelt `replicas` would otherwise stop every pod.
+/// Warns of unknown fields, or refuses them under strict validation.
+///
+/// An apply without `spec.replicas` can remove the count, and an absent count means zero. An apply
+/// with a misspelt `replicas` could therefore stop every pod. So an apply without `spec.replicas`
+/// is accepted only if it has the kind Scale and no unknown fields.
 fn check_fields(
     context: &RequestContext,
     writer: &Writer<'_>,

@@ -100,7 +100,7 @@ pub(crate) async fn watch(
         ready_bytes: 0,
         cost_since_yield: 0,
         coalescer: watches.coalescer.clone(),
-        held_until: None,
+        paused_until: None,
         source: None,
         converter: crate::conversion::has_webhook(resource_type).then(|| watches.converter.clone()),
         crd_watch: CrdWatch::start(resource_type, &watches.store).await,
@@ -119,8 +119,8 @@ pub(crate) async fn watch(
         Ok(source) => stream.source = Some(source),
         // The revision is too old. The client gets 200, with a single ERROR event.
         Err(WatchError::Gone) => {
-            let oldest = watches.store.snapshot().revision();
-            stream.push_or_fail(Err(ApiError::too_old(start.after, oldest)));
+            let current_revision = watches.store.snapshot().revision();
+            stream.push_or_fail(Err(ApiError::too_old(start.after, current_revision)));
             return Ok(stream.response());
         }
         Err(WatchError::NotYet) => {
@@ -309,6 +309,7 @@ struct Stream {
     /// The request's label and field selectors.
     selection: Selection,
     bookmarks: bool,
+    /// The future from [`wait_for_watch_end`].
     ended: BoxFuture<'static, ()>,
     /// The initial objects that are not encoded yet.
     initial: VecDeque<Arc<Entry>>,
@@ -323,7 +324,7 @@ struct Stream {
     coalescer: Coalescer,
     /// The time until which the coalescer delays the next write. Until then, events accumulate in
     /// the store's ring buffer.
-    held_until: Option<Instant>,
+    paused_until: Option<Instant>,
     /// `None` once the watch has ended. The frames in `ready` are still sent.
     source: Option<Watch>,
     /// For a custom resource, the watch on its CRD. A change of the CRD ends this watch.
@@ -339,13 +340,15 @@ struct Stream {
 impl Stream {
     fn response(self) -> Response<Body> {
         let media_type = frame::media_type(self.encoder.encoding);
-        // The response keeps the initial objects in memory, even if the store replaces them.
+        // The response keeps the initial objects in memory, even if the store replaces them. The
+        // footprint declares those bytes.
         let footprint = Footprint {
             pinned: self.initial.iter().map(|entry| entry.json.len()).sum(),
             ..Footprint::default()
         };
         let frames = futures::stream::unfold(self, |mut stream| async move {
             let batch = stream.next().await?;
+            // `Frame` is a chunk of the HTTP body. It carries a whole batch of event frames.
             Some((Ok::<_, BoxError>(Frame::data(batch)), stream))
         });
         let mut response = respond::stream(
@@ -374,7 +377,8 @@ impl Stream {
         self.push(frame);
     }
 
-    /// Queues the next batch of initial events. Returns false if nothing is left to send.
+    /// Queues the next batch of initial events, and after the last one the bookmark that marks
+    /// their end. Returns whether any frame is queued.
     async fn queue_initial(&mut self) -> bool {
         while self.ready_bytes < MAX_BATCH_BYTES
             && let Some(entry) = self.initial.pop_front()
@@ -414,7 +418,7 @@ impl Stream {
                 continue;
             }
             // 3. Pause if the coalescer asked for that, and then wait for an item from the store.
-            if let Some(tick) = self.held_until.take() {
+            if let Some(tick) = self.paused_until.take() {
                 tokio::time::sleep_until(tick).await;
             }
             let item = self.wait_for_item().await?;
@@ -431,7 +435,7 @@ impl Stream {
             // 6. Tell the coalescer of the coming write, which may cause a pause in step 3. A full
             // batch means that the watch is behind, so it is not delayed.
             if (1..MAX_BATCH_BYTES).contains(&self.ready_bytes) {
-                self.held_until = self.coalescer.wrote(Instant::now());
+                self.paused_until = self.coalescer.wrote(Instant::now());
             }
         }
     }
@@ -557,6 +561,7 @@ impl Stream {
                     self.encoder.frame(kind, &entry.json, entry.revision)
                 }
             },
+            // `Progress` carries only a revision that the watch has reached. It becomes a bookmark.
             Ok(WatchItem::Progress(revision)) if self.bookmarks => {
                 let ends_initial_events = false;
                 self.encoder.bookmark(revision, ends_initial_events)

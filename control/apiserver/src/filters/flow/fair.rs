@@ -74,7 +74,8 @@ pub(crate) enum Arrival {
 struct Queue<T> {
     waiting: VecDeque<T>,
     running: usize,
-    /// The sequence number of its last dispatch. In a tie, the queue that was served least recently is next.
+    /// The value of `SeatPool::dispatches` when this queue last got a seat. In a tie, the queue
+    /// that was served least recently is next.
     last_dispatch: u64,
 }
 
@@ -99,7 +100,7 @@ struct LevelState<T> {
 pub(crate) struct SeatPool<T> {
     seats: usize,
     running: usize,
-    /// The number of dispatches so far.
+    /// How many times a request has been given a seat.
     dispatches: u64,
     /// The number that was last given to a queued request.
     last_number: u64,
@@ -194,10 +195,10 @@ impl<T> SeatPool<T> {
 
     /// Decides whether a new request of `flow` runs, waits or is rejected.
     ///
-    /// `continues` is true for a further page of a paginated list. Such a request may exceed the
-    /// queue's length limit, up to twice that limit. Under overload, the lists that have begun then
-    /// finish before their continue tokens expire. Otherwise all lists would advance too slowly to
-    /// finish.
+    /// `continues` is true for a further page of a paginated list. Under overload, rejected pages
+    /// would slow all lists down until their continue tokens expire, and no list would finish. A
+    /// further page may therefore join a queue of up to twice the length limit, which favours the
+    /// lists that have begun.
     pub(crate) fn arrive(&mut self, level: usize, flow: u64, continues: bool) -> Arrival {
         let queue = self.shortest_queue(level, flow);
         let ticket = Ticket { level, queue };
@@ -292,6 +293,7 @@ impl<T> SeatPool<T> {
         if limit.is_some_and(|limit| own.running >= limit) {
             return false;
         }
+        // Leave enough seats free for the other levels to fill their unused reserved seats.
         let reserved_for_others: usize = self
             .levels
             .iter()

@@ -6,7 +6,8 @@
 //!
 //! - The bytes of JSON that the request will decode (`json_size`) determine how much is reserved.
 //! - For a write, the size of the decoded object (`may_be_huge`) determines whether the request
-//!   must also wait in [`Reserved::turn`], after it has taken its seat.
+//!   also needs one of a few permits for huge objects. It waits for that permit in
+//!   [`Reserved::turn`], after it has taken its seat.
 
 use super::Limits;
 use crate::connection::body::{self, Body};
@@ -121,9 +122,9 @@ pub(crate) async fn reserve(
     if bytes < MIN_RESERVED_JSON_BYTES {
         return Ok(Reserved::default());
     }
-    // While the request waits, it is charged to `inbox`, the memory pool for request bodies, even
-    // if it has no body. This bounds the number of waiting requests. If the pool revokes the
-    // charge, the request fails with 429.
+    // A request that waits here is in no flow control queue, so their limits do not apply to it. To
+    // bound the number of such requests, each is charged to `inbox`, the memory pool for request
+    // bodies, even if it has no body. If the pool revokes the charge, the request fails with 429.
     let waiting = limits.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))?;
     let wait_for_memory = async {
@@ -156,7 +157,8 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
                     .ok()
                     .is_none_or(|json| is_huge(&json))
         } else if size > body.len() {
-            // The body has YAML aliases or a JSON Patch `copy`, so it can expand to any size.
+            // `json_size` raised the size, so the body has YAML aliases or a JSON Patch `copy`, and
+            // can expand to any size.
             true
         } else if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) {
             // The body is JSON.
@@ -218,6 +220,8 @@ mod tests {
         };
         let long_text = format!(r#"{{"hostname":"{}"}}"#, "{,".repeat(50_000));
         let yaml = |item: &str| "volumes:\n".to_owned() + &item.repeat(2000);
+        // A volume takes about 4 KiB once decoded, so 2000 volumes are huge and 100 are not. Text
+        // and comments do not grow, even if the text looks like the punctuation of JSON.
         for (number, (media_type, body, expected)) in [
             ("json", volumes(100).into_bytes(), false),
             ("json", volumes(2000).into_bytes(), true),

@@ -28,8 +28,8 @@ pub(crate) fn groups(aggregator: &Aggregator, groups: &mut Value) {
     }
 }
 
-/// Adds the remote groups to `/apis` in the aggregated format. An unavailable backend is marked
-/// `Stale`.
+/// Adds the remote groups to `/apis` in the format that also lists each version's resources
+/// (`APIGroupDiscoveryList`). The version of an unavailable backend is marked `Stale`.
 pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
     merge(aggregator, items, "/metadata/name", |api| {
         let (group, version) = group_version(api);
@@ -68,7 +68,7 @@ fn merge(
     let Some(groups) = groups.as_array_mut() else {
         return;
     };
-    let all: Vec<_> = snapshot.all::<APIService>(None).flatten().collect();
+    let api_services: Vec<_> = snapshot.all::<APIService>(None).flatten().collect();
     let name_of = |group: &Value| {
         group
             .pointer(name_pointer)
@@ -93,8 +93,9 @@ fn merge(
         // The remote version replaces an existing entry for the same version.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
+        // `computed` has the metrics APIs that this server implements itself.
         let is_built_in_metrics_group = aggregator.computed.find(&name).is_some();
-        sort_versions(versions, &name, &all, is_built_in_metrics_group);
+        sort_versions(versions, &name, &api_services, is_built_in_metrics_group);
     }
     // The built-in groups stay in front. kubectl resolves a name such as `deployments` to the first
     // group that has it, and an aggregated API must not take that name over.
@@ -106,7 +107,7 @@ fn merge(
         if is_built_in {
             return GroupRank::BuiltIn;
         }
-        let priorities = specs_of(&all, &name).map(|spec| spec.group_priority_minimum);
+        let priorities = specs_of(&api_services, &name).map(|spec| spec.group_priority_minimum);
         GroupRank::ByPriority(Reverse(priorities.max()))
     });
 }
@@ -118,17 +119,18 @@ enum GroupRank<Priority> {
     ByPriority(Reverse<Priority>),
 }
 
-/// Sorts a group's versions by three criteria, each from highest to lowest: whether an add-on
-/// serves the version, its `versionPriority`, and its name (`v2`, `v1`, `v1beta1`).
+/// Sorts a group's versions by three criteria, each from highest to lowest: whether it is a
+/// remote version of a built-in metrics group, its `versionPriority`, and its name (`v2`, `v1`,
+/// `v1beta1`).
 fn sort_versions(
     versions: &mut [Value],
     group: &str,
-    all: &[Arc<APIService>],
+    api_services: &[Arc<APIService>],
     is_built_in_metrics_group: bool,
 ) {
     versions.sort_by_cached_key(|known| {
         let version = known["version"].as_str();
-        let spec = specs_of(all, group).find(|spec| spec.version.as_deref() == version);
+        let spec = specs_of(api_services, group).find(|spec| spec.version.as_deref() == version);
         let by_spec = spec.map(|spec| {
             // An add-on that serves one version of a built-in metrics group is meant to replace
             // the whole group, so clients must prefer the add-on's versions.
@@ -142,15 +144,17 @@ fn sort_versions(
 
 /// The specs of a group's APIServices, both local and remote.
 fn specs_of<'a>(
-    all: &'a [Arc<APIService>],
+    api_services: &'a [Arc<APIService>],
     group: &'a str,
 ) -> impl Iterator<Item = &'a APIServiceSpec> {
-    all.iter()
+    api_services
+        .iter()
         .flat_map(|api| &api.spec)
         .filter(move |spec| spec.group.as_deref() == Some(group))
 }
 
-/// Replaces our OpenAPI v3 documents, by path, with those of the backends.
+/// Replaces our OpenAPI v3 documents, by path, with those of the backends. If a remote APIService
+/// has no cached document, its path is removed, because our document does not describe the backend.
 pub(crate) fn openapi(
     aggregator: &Aggregator,
     mut documents: BTreeMap<String, Document>,

@@ -163,6 +163,7 @@ fn spawn_sender(
     let upgrade = hyper::upgrade::on(&mut *request);
     // The slot counts towards the limit on open streams. Revoking it closes the WebSocket.
     let slot = request.extensions_mut().remove::<StreamSlot>();
+    // Cancelling `client.close` ends the sending. The slot's `holder` is the request's user.
     let mut client = Client::new(CancellationToken::new());
     if let Some(slot) = &slot {
         client.close = slot.abort.clone();

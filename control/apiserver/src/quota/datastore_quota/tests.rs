@@ -59,6 +59,7 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
         (Client, "core/pods/a", Some(live(0)), terminating(500), None),
         (Client, "core/pods/a", Some(terminating(0)), terminating(MB), Some(Ordinary)),
         (Client, "core/pods/a", None, terminating(0), Some(Ordinary)),
+        // A Lease is charged a minimum size, so growth below that size adds nothing.
         (Client, lease, None, live(500), Some(Small)),
         (Client, lease, Some(live(500)), live(1500), None),
         (Client, lease, Some(live(500)), live(MB), Some(Ordinary)),
@@ -70,6 +71,7 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
         (Controller, "core/pods/a", None, live(20_000), Some(Healing)),
         (Controller, "core/pods/a", Some(terminating(0)), terminating(500), Some(Status)),
         (Controller, "core/nodes", Some(live(0)), live(500), Some(System)),
+        // Nothing depends on Events, so they get the lowest priority from any author.
         (Controller, "core/events/kube-system", None, live(0), Some(Ordinary)),
         (Node, "core/events/a", None, live(0), Some(Ordinary)),
         (Node, "core/pods/a", Some(live(0)), live(20_000), Some(Status)),
@@ -93,12 +95,12 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
 fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
     // The columns are the size of the largest namespace, the size of all objects, the size of all
     // objects when the quota took effect (`baseline`), and the priorities with which the largest
-    // namespace may still write. Sizes are percentages of the quota. In the third row 10 is free,
-    // and 60 exceeds 5 x 10 but not 9 x 10, so `Healing` is the lowest priority that is allowed.
+    // namespace may still write. Sizes are percentages of the quota.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
         (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
         (81, 81, 0, &[Small, Healing, Status, System]),
+        // 10 is free, and 60 exceeds 5 x 10 (`Small`) but not 9 x 10 (`Healing`).
         (60, 90, 0, &[Healing, Status, System]),
         (30, 90, 0, &[Ordinary, Small, Healing, Status, System]),
         // `System` writes have a quota of 105.
@@ -170,8 +172,9 @@ fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller
                 continue;
             }
             for other in (0..sizes.len()).filter(|other| sizes[*other] < protected_size) {
-                // A smaller namespace may hold 20 times the free space, and growing uses up that
-                // space. So it can grow by 1/21 of its distance from `protected_size`.
+                // A smaller namespace may hold 20 times the free space, and that limit is now at
+                // least `protected_size`. Each byte that the namespace adds raises its size by 1,
+                // and lowers the limit by 20. So it can grow by 1/21 of the gap between the two.
                 let wanted = (protected_size - sizes[other]) / 21;
                 let room = grow(&mut sizes.clone(), other, Ordinary, wanted);
                 assert_eq!(room, wanted, "{seed}: {other} after {writer} in {sizes:?}");

@@ -1,7 +1,11 @@
-//! Turns a failed HTTP request into a gRPC status with the standard error details, and keeps metadata small (ADR 108).
+//! Turns a failed HTTP request into a gRPC status with the standard error details, and keeps
+//! metadata small (ADR 108).
 //!
 //! Python's client, grpcio, accepts 8 KiB of metadata. Beyond that it reports `RESOURCE_EXHAUSTED`,
 //! and the real code is lost. The limits here add up to less than that after encoding.
+//!
+//! Three types are named `Status`. `meta::Status` is the Kubernetes error, and `tonic::Status` is
+//! the gRPC result. `details::Status` is the protobuf message that carries the result's details.
 
 use crate::encoding::respond;
 use base64::Engine as _;
@@ -25,7 +29,7 @@ const MAX_DETAILS: usize = 4400;
 const MAX_WARNING_METADATA: usize = 6 << 10;
 /// The bytes that a client counts for each metadata entry, in addition to its value.
 const ENTRY_OVERHEAD: usize = 48;
-/// The most causes of a Status that are considered. More would never fit into `MAX_DETAILS`.
+/// The most causes of an error that are considered. More would never fit into `MAX_DETAILS`.
 const MAX_CAUSES: usize = 128;
 /// The limit for a warning or a continue token, in bytes.
 const MAX_TEXT: usize = 1024;
@@ -35,7 +39,7 @@ const MAX_DESCRIPTION: usize = 512;
 const MAX_NAME: usize = 320;
 const ELLIPSIS: &str = " ... ";
 
-/// Everything that HTTP tells a caller status_details a failure.
+/// Everything that HTTP tells a caller about a failure.
 #[derive(Default)]
 pub(super) struct Failure {
     pub status: meta::Status,
@@ -43,7 +47,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Reads a response. A body that is not a Status becomes the message.
+    /// Reads a response. A body that is not a Kubernetes Status becomes the message.
     pub(super) fn of_response(code: u16, headers: HeaderMap, body: &[u8]) -> Self {
         let mut status = serde_json::from_slice(body).unwrap_or_else(|_| meta::Status::default());
         status.code = Some(code.into());
@@ -53,7 +57,7 @@ impl Failure {
         Self { status, headers }
     }
 
-    /// Reads the Status that ends a watch or a command.
+    /// Reads the Kubernetes Status that ends a watch or a command.
     pub(super) fn of_event(status: meta::Status) -> Self {
         Self {
             status,
@@ -87,7 +91,7 @@ impl Failure {
         let all_warnings = respond::warnings(&self.headers);
         let warnings = all_warnings.iter().map(|text| shortened(text, MAX_TEXT));
         let mut warnings = Vec::from_iter(warnings);
-        let fixed = self.fixed_details();
+        let never_dropped = self.fixed_details();
         loop {
             let info = self.error_info(&warnings, all_warnings.len(), causes.len());
             let mut details = vec![any("ErrorInfo", &info)];
@@ -95,7 +99,7 @@ impl Failure {
                 let field_violations = causes.clone();
                 details.push(any("BadRequest", &BadRequest { field_violations }));
             }
-            details.extend_from_slice(&fixed);
+            details.extend_from_slice(&never_dropped);
             let encoded = details::Status {
                 code: self.code().into(),
                 message: message.clone(),

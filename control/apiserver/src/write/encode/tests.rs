@@ -1,6 +1,9 @@
-//! Checks that the fast paths for encoding an object for storage give the same results as `plain`,
-//! the reference encoder, for every built-in kind. A *history* is a random object and a series of
-//! random edits of it. `CARAVEL_SEEDS` sets the number of histories for each kind.
+//! Checks, for every built-in kind, that two fast paths do not change the bytes that are stored.
+//! `for_comparison` omits unchanged top-level fields when managedFields are computed. `for_storage`
+//! uses the module `text` instead of `plain`, the reference encoder.
+//!
+//! A *history* is a random object and a series of random edits of it. `CARAVEL_SEEDS` sets the
+//! number of histories for each kind.
 
 mod generator;
 
@@ -38,6 +41,7 @@ fn managed_fields_after(
         sent: None,
     };
     let (old_json, new_json) = for_comparison(new, old);
+    // A `Tape` is an index over JSON text, with which values are compared without building a tree.
     let old_tape = old_json.as_deref().map(|json| Tape::new(json).unwrap());
     let new_tape = Tape::new(&new_json).unwrap();
     let ty = caravel_registry::types(&target.resource_type);
@@ -149,6 +153,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
         rng: StdRng::seed_from_u64(seed << 32 | kind_seed),
         // The chance that a field is set.
         density: if seed == 0 { 1.0 } else { 0.2 },
+        // The generator's stack of unfinished structs.
         open: Vec::new(),
     };
     let (namespace, subresource) = ("", "");
@@ -175,7 +180,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
         let manager = generator.pick(managers);
         let encoded = check_write(&case, &target, manager, &*new, old.as_ref());
         // Without this check, `check_write` would also pass if `for_storage` always used `plain`.
-        // The fast path needs a protobuf descriptor, which PodPreset lacks.
+        // `text::object` needs a protobuf descriptor, which PodPreset lacks.
         let has_fast_path = text::object(&target, &*new, None).is_some();
         assert!(has_fast_path || resource_type.kind == "PodPreset", "{case}");
 
@@ -203,6 +208,7 @@ async fn fast_paths_give_the_same_managed_fields_and_bytes_for_every_kind() {
             writes += check_history(&store, resource_type, seed).await;
         }
     }
-    // A history stops early if an edit removes a required field. That must not happen too often.
+    // A history stops early if an edit removes a required field. That must stay rare: with three
+    // seeds, full histories have 1, 8 and 8 writes, and the average must remain above 3.
     assert!(writes > 3 * histories, "{writes} writes");
 }

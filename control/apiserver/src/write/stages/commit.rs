@@ -28,8 +28,8 @@ pub(super) struct WebhookResults {
 
 pub(super) enum Step {
     Done(Outcome),
-    /// Another object that the write relies on has changed. The variant returns the new object to
-    /// the caller, for another attempt.
+    /// A precondition on another object has failed, while the written object itself is unchanged.
+    /// The variant hands the object to write back to the caller, for another attempt.
     DependencyChanged(Box<dyn Object>),
 }
 
@@ -72,7 +72,9 @@ impl Write<'_> {
 
         let change = self.change(transaction, &*new, &encoded, results).await?;
         let is_deleted = matches!(change, Change::Delete { .. });
-        // The decoded object either moves into the store's cache, or is kept for another attempt.
+        // The store caches decoded objects of some kinds, and then takes ownership of `new`.
+        // Another attempt must then decode the object again. Otherwise `new` is kept for that
+        // attempt.
         let (for_cache, for_retry) = if stored::is_cacheable(target) && !is_deleted {
             (Some(new), None)
         } else {
@@ -111,6 +113,7 @@ impl Write<'_> {
         let key = self.target.key();
         let expect = match &self.stored {
             Some(old) => Expect::At(old.entry.revision),
+            // This is the dry run of a create that would replace a built-in APIService.
             None if self.writer.options.ignores_existing => Expect::Any,
             None => Expect::Absent,
         };
@@ -121,6 +124,7 @@ impl Write<'_> {
             allocate::release(&mut transaction.admission, old);
             return Ok(Change::Delete { key, expect });
         }
+        // The API server's own writes keep the stored version, so that they need no webhook.
         let needs_conversion =
             conversion::has_webhook(&self.target.resource_type) && !self.keeps_stored_version();
         let object = if needs_conversion {

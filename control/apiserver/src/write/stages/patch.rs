@@ -44,8 +44,8 @@ impl Write<'_> {
                 check_uid(&self.target, meta.uid.as_deref(), "")?;
             }
         }
-        // Warn about *tolerated* fields, which Kubernetes refuses but Caravel accepts: first in an
-        // update's metadata, and then in the fields of the object's kind.
+        // Caravel *tolerates* some values that Kubernetes refuses, and warns the client about them.
+        // `metadata_warnings` checks the metadata, and `tolerated::warnings` the other fields.
         if origin != Origin::Server {
             if !matches!(verb, Verb::Create) {
                 self.warnings = self.metadata_warnings(meta);
@@ -62,7 +62,8 @@ impl Write<'_> {
         Ok(new)
     }
 
-    /// Warns of metadata that earlier releases accepted in an update, although Kubernetes does not.
+    /// Returns warnings for metadata that Kubernetes refuses in an update. Caravel still accepts
+    /// such metadata, as its earlier releases did.
     fn metadata_warnings(&self, meta: &ObjectMeta) -> Vec<String> {
         let old = self.old().map(Object::meta);
         let is_live = old.is_some_and(|old| old.deletion_timestamp.is_none());
@@ -90,7 +91,7 @@ impl Write<'_> {
     }
 
     /// Checks the preconditions of an update. For a create, it instead clears the fields that only
-    /// the server may set.
+    /// the server may set. In both cases, it sets the namespace from the URL.
     pub(super) fn check_identity(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
         if let Some(stored) = &self.stored {
             ensure_name(meta, &self.target)?;

@@ -59,11 +59,13 @@ impl Write<'_> {
         let ty = caravel_registry::types(resource_type);
         let api_version = resource_type.api_version();
         let manager = self.writer.manager(&self.target, &api_version, self.now);
+        // The managedFields of the stored object, and those that came with the new object, if any.
         let lists = Lists {
             stored: &stored_managed_fields,
             sent: sent_managed_fields.as_deref(),
         };
-        // Returns the new managedFields, given the JSON of the old and the new object.
+        // Returns the new managedFields. Each `Node` is the parsed JSON of an object. With
+        // `Tracked`, the new object came with its final managedFields, so nothing is computed.
         let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
             Origin::Tracked => sent_managed_fields.clone().unwrap_or(EMPTY_MANAGED_FIELDS),
             _ => managed::track_update(old, new, lists, ty, &manager).into(),
@@ -81,6 +83,7 @@ impl Write<'_> {
         respellings.retain(|respelling| manager.scope.contains(respelling.keys()));
         if !respellings.is_empty() {
             let old = stored.map(|stored| &*stored.object);
+            // `self.respelled` is a copy of the old object with the new spellings, if it needs any.
             self.respelled = respell(self.target.resource(), respellings, old, new)?;
             managed_fields = compare(stored, &**new, track)?;
         }

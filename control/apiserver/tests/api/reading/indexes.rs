@@ -446,7 +446,8 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
             .map(|line| line.as_object().unwrap().keys().next().unwrap().as_str());
         names.collect::<Vec<_>>().join(" ")
     };
-    // Without any policy, the feed has no pods. A pod on the feed's own node causes only `synced`.
+    // Without any policy, the feed has no pods. A pod on the feed's own node still causes `synced`,
+    // because the node starts a pod only once the feed has reached that pod's revision.
     let mut feed = open().await;
     assert_eq!(update_types(&mut feed).await, "synced");
     commit(&api, vec![running("other", "a", "")]).await;

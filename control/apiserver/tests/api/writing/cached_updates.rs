@@ -327,8 +327,8 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
         };
         for _ in 0..12 {
             // Stop once a step has deleted the object.
-            let Some(before) = stored(&api) else { break };
-            let old = serde_json::from_slice(&before.json).unwrap();
+            let Some(old_entry) = stored(&api) else { break };
+            let old = serde_json::from_slice(&old_entry.json).unwrap();
             let step = Step::random(case, &old, rng);
             let started = time::now();
             let found = (step.run(&api, case, &old, Role::Tested).await, text(&api));
@@ -344,7 +344,7 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
                 }
                 break;
             }
-            let Some(entry) = stored(&api).filter(|entry| *entry != before) else {
+            let Some(entry) = stored(&api).filter(|entry| *entry != old_entry) else {
                 continue;
             };
             // The cached metadata and the cached object must match the stored bytes.

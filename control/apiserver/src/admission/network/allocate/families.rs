@@ -46,8 +46,9 @@ pub(super) fn default_and_check(
     {
         families.push(primary.to_string());
     }
-    // A dual-stack policy adds the second family. The exception is an update that has just removed
-    // that family. Such an update must also change the policy, and validation checks that later.
+    // A dual-stack policy adds the second family. But if the Service had two families before, this
+    // update has removed the second one, and adding it again would undo the user's change. Such an
+    // update must also set the policy to `SingleStack`, which validation checks later.
     let old_families = old.and_then(|old| old.ip_families.as_ref());
     let was_dual_stack = old_families.is_some_and(|names| names.len() == 2);
     let can_be_dual_stack = allows_any_family || cluster.len() == 2;

@@ -94,6 +94,8 @@ impl Generator {
             .iter()
             .filter(|name| depth > 0 || !matches!(**name, "apiVersion" | "kind"))
         {
+            // Set this key with a chance of about `keys_to_set` in `names.len()`. The depth limit
+            // ends the recursion in recursive schemas.
             let mut is_set = depth < 10 && self.random.random_range(0..=names.len()) < keys_to_set;
             while is_set {
                 let value = if self.random.random_bool(null_probability) {
@@ -136,6 +138,7 @@ fn transcoded(
 /// Describes how the results of the fast and the general decoder differ, if they do.
 fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Option<String> {
     let results = decoders.map(|decoder| decoder(kind, bytes, Validation::Warn));
+    // Compare the objects in memory first. The texts below also cover the warnings and errors.
     let is_equal = match &results {
         [Ok((fast, _)), Ok((general, _))] => {
             caravel_registry::resource(kind).same(&**fast, &**general)
@@ -156,7 +159,8 @@ fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Opti
     })
 }
 
-/// Whether the single-pass decoder accepts an object in each format.
+/// Whether the single-pass decoder accepts an object in each format. It declines any unusual body,
+/// which is then left to the general decoder.
 struct OnePass {
     json: bool,
     protobuf: bool,

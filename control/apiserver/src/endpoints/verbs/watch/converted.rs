@@ -73,7 +73,7 @@ impl Stream {
         event: &Event,
     ) -> Result<Option<Bytes>, ApiError> {
         let (resource_type, selection) = (&self.encoder.resource_type, &self.selection);
-        let (previous, current) = match event.kind {
+        let (old_entry, new_entry) = match event.kind {
             EventKind::Added => (None, Some(&event.entry)),
             EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
             EventKind::Deleted => (Some(&event.entry), None),
@@ -84,7 +84,7 @@ impl Stream {
         // Selection has two stages. `matches` tests the stored object, and `matches_converted`
         // tests the selected fields that exist only after the conversion.
         let mut after = None;
-        if let Some(entry) = current
+        if let Some(entry) = new_entry
             && selection.matches(entry)
         {
             let stored = entry.json.clone();
@@ -92,7 +92,7 @@ impl Stream {
             after = selection.matches_converted(&converted).then_some(converted);
         }
         let mut before = None;
-        if let Some(entry) = previous
+        if let Some(entry) = old_entry
             && selection.matches(entry)
         {
             // `at` gives the previous object the resourceVersion of this change.

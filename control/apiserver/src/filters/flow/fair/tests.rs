@@ -46,7 +46,7 @@ const FLOW: u64 = 1;
 const OTHER_FLOW: u64 = 2;
 /// A flow that sends more requests than its level can run.
 const FLOOD: u64 = 7;
-/// The values for the last argument of `arrive`.
+/// The last argument of `arrive`, which says whether a request continues a paginated list.
 const NEW_REQUEST: bool = false;
 const FURTHER_PAGE: bool = true;
 
@@ -101,8 +101,8 @@ fn the_level_that_uses_the_least_of_its_share_is_next() {
     let mut pool = SeatPool::new(SMALL, SEATS);
     assert_eq!(send(&mut pool, B, FLOW, 20), "13/2/5");
     assert_eq!(send(&mut pool, A, OTHER_FLOW, 8), "5/3/0");
-    // Level `b` uses 13 seats of a nominal 8, and `a` uses 5 of 10. So `a` gets the seat that `b`
-    // frees.
+    // Level `b` owns 8 seats and uses 13, while `a` owns 10 and uses 5. So `a` gets the seat that
+    // `b` frees.
     pool.leave(Ticket { level: B, queue: 0 });
     let (ticket, flow) = pool.next().unwrap();
     assert_eq!((ticket.level, flow), (A, OTHER_FLOW));
@@ -112,6 +112,7 @@ fn the_level_that_uses_the_least_of_its_share_is_next() {
 #[test]
 fn a_flood_does_not_starve_other_flows_of_its_level() {
     let mut pool = SeatPool::new(SMALL, SEATS);
+    // The flood takes the 10 seats of `a`, and fills its two queues with three requests each.
     assert_eq!(send(&mut pool, A, FLOOD, 1000), "10/6/984");
     // Find a flow that shares no queue with the flood.
     let (queues, hand_size) = (8, 2);
@@ -148,6 +149,7 @@ fn a_cancelled_request_is_not_dispatched() {
 fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
     let mut pool = SeatPool::new(SMALL, SEATS);
     assert_eq!(send(&mut pool, B, FLOW, 20), "13/2/5");
+    // The queue is full at two requests, but further pages may fill it to twice that length.
     for _ in 0..2 {
         let Arrival::Waits(ticket) = pool.arrive(B, FLOW, FURTHER_PAGE) else {
             panic!("a further page was not queued");
@@ -235,6 +237,7 @@ fn a_removed_level_drains_and_then_its_index_is_reused() {
         pool.leave(Ticket { level: B, queue: 0 });
         admitted += std::iter::from_fn(|| pool.next()).count();
     }
+    // The two queued requests of `b` still ran. Now `b` is empty, so `e` can take its index.
     assert_eq!((admitted, pool.running), (2, 0));
     pool.configure(&with_b_replaced_by("e"));
     assert_eq!((pool.position("e"), pool.levels.len()), (Some(B), 4));

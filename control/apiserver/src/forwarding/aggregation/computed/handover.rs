@@ -84,8 +84,9 @@ pub(crate) async fn remove_conflicting_entry(
     }
 }
 
-/// Deletes a built-in entry, and returns whether the create should be retried. A dry run deletes
-/// nothing. It only sets a flag in `context`, and is retried once.
+/// Deletes a built-in entry, and returns whether the create should be retried. A dry run must not
+/// delete the entry, but must succeed if a real create would. So a dry run sets a flag in
+/// `context`, and is retried once. The flag makes the create ignore the existing entry.
 ///
 /// The built-in API is still served without its entry, so nothing is lost if the create then fails.
 async fn remove(
@@ -109,6 +110,8 @@ async fn remove(
         entry.metadata.name(),
         subresource,
     );
+    // NotFound or Conflict means that the entry was deleted or changed since it was read. The
+    // retried create then finds out whether the name is free.
     match InProcess::new(pipeline, &user, None)
         .delete(entry_target, &options)
         .await

@@ -6,8 +6,9 @@ use caravel_ingress_rules::served::{self, ANNOTATION as SERVED_RULES};
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
-// The annotation `CLAIMS` lists when the Ingress claimed its hosts, as items of the form
-// `WHENxCOUNT`. `WHEN` is `new` for the latest write, `r` and a revision, or `t` and a Unix time.
+// The annotation `CLAIMS` lists when the Ingress first named each of its hosts. An item has the
+// form `WHENxCOUNT`, and covers `COUNT` hosts. `WHEN` is `new` for the latest write, `r` and a
+// revision, or `t` and a Unix time.
 const ONE_NEW_CLAIM: &str = "newx1";
 const ONE_CLAIM_FROM_1970: &str = "t0x1";
 
@@ -24,7 +25,8 @@ async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
     let claims_of = |object: &Value| object["metadata"]["annotations"][CLAIMS].clone();
     let created = create(&api, INGRESSES, ingress("a", ["b.test"])).await;
     assert_eq!(claims_of(&created), ONE_NEW_CLAIM);
-    // Any later write replaces `new` with the revision of the create.
+    // Admission runs before the create has a revision, so it writes `new`. Any later write replaces
+    // `new` with the revision of the create.
     let revision = created["metadata"]["resourceVersion"].as_str().unwrap();
     let first_claim = format!("r{revision}x1");
     let both_claims = format!("{ONE_NEW_CLAIM},{first_claim}");
@@ -70,7 +72,8 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
             json!({"ingressClassName": "caravel", "rules": Vec::from_iter((0..RULES).map(rule))});
         json!({"metadata": {"name": name, "annotations": {SERVED_RULES: FORGED_LIMIT}}, "spec": spec})
     };
-    // Patches the Ingress, and returns how many of its rules are then served. `None` means all.
+    // Writes the Ingress, so that admission computes its limit again. Returns how many of its rules
+    // are then served, or `None` for all.
     let limit_after_write = async |name: &str| {
         let patch = json!({"metadata": {"annotations": null}}).to_string();
         let (_, patched) =

@@ -34,6 +34,7 @@ pub async fn configure(
 }
 
 /// The webhook `count` sets `data.count` to the number of keys, and `add` sets `data.added`.
+/// `count` runs again after `add`, and then finds three keys: `a`, `added` and `count`.
 #[tokio::test]
 async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fields() {
     let (api, server) = (api().await, WebhookServer::start().await);
