@@ -224,7 +224,7 @@ fn tokens_stay_valid_when_the_issuer_changes() {
             expected_iss: "b",
             accepted: Some("b a"),
         },
-        // The default issuer always stands for the API server.
+        // The API server always accepts the default issuer as an audience.
         Case {
             issuers_at_issue: "a",
             requested_audiences: "default",
@@ -232,7 +232,7 @@ fn tokens_stay_valid_when_the_issuer_changes() {
             expected_iss: "a",
             accepted: Some("default"),
         },
-        // A former issuer does not, unless it issued the token.
+        // A former issuer is accepted as an audience only in the tokens that it issued.
         Case {
             issuers_at_issue: "b",
             requested_audiences: "a",
