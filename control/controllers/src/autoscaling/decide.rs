@@ -170,7 +170,8 @@ pub fn decide(
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
-    // A running drain is cancelled, unless step 4 puts its start back into `memory`.
+    // Take the drain's start time out of `memory`, which cancels the drain. Step 4 puts the time
+    // back if the target should still scale to zero.
     let drain_start = memory.draining.take();
     let was_asleep = Sleep::of(&seen.hpa).is_asleep;
     let annotation = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
@@ -200,7 +201,8 @@ pub fn decide(
     let (mut to, why) = match prechecked {
         Precheck::Bound(to, why) => {
             if scale.spec_replicas == 0 {
-                // This makes the scale-down stabilization window keep a woken target running.
+                // Record the new size as a recommendation. The scale-down stabilization window then
+                // keeps the woken target from being scaled back to zero at once.
                 memory.recommend(at, to);
             }
             (to, why.to_owned())
@@ -238,7 +240,8 @@ pub fn decide(
     };
     if to == 0 && scale.spec_replicas > 0 && !seen.services.is_empty() {
         // Step 4. The proxies hold requests only once the autoscaler's annotation says that the
-        // target is asleep. Until the annotation is stored, each evaluation restarts the drain.
+        // target is asleep, so the drain must not count any earlier time. Until `was_asleep` shows
+        // that the annotation is stored, each evaluation restarts the drain.
         let since = match drain_start {
             Some(start) if was_asleep => start,
             _ => at,
@@ -357,8 +360,9 @@ impl Decision {
         let unread = Err("the metric was not read".to_owned());
         let mut largest: Option<(i32, String)> = None;
         let mut failed = Vec::new();
-        // Scaling to zero is prevented by a nonzero `minReplicas`, by a metric that has reached its
-        // target value, or by a metric that proposes more pods than it would for an idle workload.
+        // `needs_pod` prevents scaling to zero. It is set by a nonzero `minReplicas`, by a metric
+        // that has reached its target value (`ratio` is the value divided by the target), or by a
+        // metric that proposes more pods than it would for an idle workload.
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
             let reading = seen.readings.get(index).unwrap_or(&unread);
@@ -370,6 +374,8 @@ impl Decision {
                     if proposal.ratio >= 1.0 || proposal.replicas > replicas_when_idle {
                         needs_pod = true;
                     }
+                    // The first of equal proposals wins, except that any proposal replaces one of
+                    // zero.
                     let is_largest = match largest {
                         None | Some((0, _)) => true,
                         Some((replicas, _)) => proposal.replicas > replicas,

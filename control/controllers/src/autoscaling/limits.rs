@@ -195,9 +195,10 @@ fn rate_limit(
         return current;
     }
     let allowed = rules.policies.iter().flatten().map(|policy| {
-        let before = current.saturating_sub(memory.net_change(at, seconds(policy.period_seconds)));
+        let start_size =
+            current.saturating_sub(memory.net_change(at, seconds(policy.period_seconds)));
         // Use integers: with floating-point error, ten percent of 100 would round up to 11.
-        let hundredths_at = |percent: i64| i64::from(before) * percent;
+        let hundredths_at = |percent: i64| i64::from(start_size) * percent;
         match (policy.type_.as_str(), direction) {
             // Round away from the previous size, so that some change is always allowed.
             ("Percent", Direction::Up) => {
@@ -208,8 +209,8 @@ fn rate_limit(
                 let hundredths = hundredths_at(100 - i64::from(policy.value));
                 saturating_i32(hundredths.div_euclid(100))
             }
-            (_, Direction::Up) => before.saturating_add(policy.value),
-            (_, Direction::Down) => before.saturating_sub(policy.value),
+            (_, Direction::Up) => start_size.saturating_add(policy.value),
+            (_, Direction::Down) => start_size.saturating_sub(policy.value),
         }
     });
     // `Min` selects the smallest change, and `Max` the largest.

@@ -159,6 +159,7 @@ impl ReplicaCalculator<'_> {
         // When scaling out, the unready pods are assumed to be idle.
         let needs_assumptions =
             !groups.missing.is_empty() || (ratio > 1.0 && !groups.unready.is_empty());
+        // `spec_replicas` as the result means that the size stays as it is.
         let replicas = if needs_assumptions {
             self.add_assumed_samples(&mut samples, &groups, ratio, assumed_value);
             self.dampened_size(ratio, measure(&samples)?.ratio, samples.len())
@@ -203,14 +204,16 @@ impl ReplicaCalculator<'_> {
     /// values. `ratio` covers only the measured pods.
     fn dampened_size(&self, ratio: f64, adjusted_ratio: f64, pod_count: usize) -> i32 {
         // The assumed values may dampen a change, but must not cause one in the other direction.
-        let is_reversed =
+        let assumptions_reverse_direction =
             (ratio < 1.0 && adjusted_ratio > 1.0) || (ratio > 1.0 && adjusted_ratio < 1.0);
         let replicas = round_up(adjusted_ratio * pod_count as f64);
-        // The number of measured pods may differ from `spec.replicas`. That must not reverse the direction of scaling.
-        let is_against_metric = (adjusted_ratio < 1.0 && replicas > self.spec_replicas)
+        // `replicas` is based on `pod_count`, which may differ from `spec.replicas`. A ratio below
+        // 1 could then still grow the workload, or a ratio above 1 shrink it. Neither is allowed.
+        let size_contradicts_ratio = (adjusted_ratio < 1.0 && replicas > self.spec_replicas)
             || (adjusted_ratio > 1.0 && replicas < self.spec_replicas);
-        let keeps_size =
-            self.is_on_target(adjusted_ratio, pod_count as f64) || is_reversed || is_against_metric;
+        let keeps_size = self.is_on_target(adjusted_ratio, pod_count as f64)
+            || assumptions_reverse_direction
+            || size_contradicts_ratio;
         if keeps_size {
             self.spec_replicas
         } else {
@@ -277,15 +280,15 @@ impl ReplicaCalculator<'_> {
         let ratio = usage as f64 / (target as f64 * f64::from(self.status_replicas));
         // The tolerance is applied to `spec.replicas`, because `status.replicas` fluctuates during
         // a rollout.
-        let ratio_of_spec = usage as f64 / (target as f64 * f64::from(self.spec_replicas));
-        let replicas = if self.tolerance.contains(ratio_of_spec) {
+        let ratio_at_spec_replicas = usage as f64 / (target as f64 * f64::from(self.spec_replicas));
+        let replicas = if self.tolerance.contains(ratio_at_spec_replicas) {
             self.spec_replicas
         } else {
             round_up(usage as f64 / target as f64)
         };
-        // A metric above its target must not scale in. The exception is a `status.replicas` of
-        // zero, which makes `ratio` infinite. Some custom resources never report that field, and
-        // could otherwise never scale in.
+        // Do not scale in while the existing pods (`status.replicas`) are above the target. Some
+        // custom resources never report that field. It is then zero and `ratio` is infinite, so
+        // they would never scale in, and are exempt.
         let replicas = if ratio > 1.0 && self.status_replicas > 0 {
             replicas.max(self.spec_replicas)
         } else {
@@ -318,6 +321,7 @@ fn loaded_pods(
             ratios.push((pod.clone(), alone.ratio));
         }
     }
+    // Each ratio is one pod's load as a fraction of the target.
     let busiest = ratios.iter().map(|(_, ratio)| *ratio).fold(0.0, f64::max);
     ratios.retain(|(_, ratio)| busiest >= LOADED_FRACTION && *ratio >= busiest * IDLE_FRACTION);
     ratios.into_iter().map(|(pod, _)| pod).collect()

@@ -3,7 +3,9 @@
 //! node reports a change of load.
 //!
 //! An *evaluation* is one reconcile of one autoscaler. `control` schedules the evaluations, and
-//! `evaluate` performs one.
+//! `evaluate` performs one. An autoscaler's *memory* keeps its recent recommendations and rescales
+//! from one evaluation to the next. The memory's *history* is a copy of the rescales that is stored
+//! in an annotation, for the next leader.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -43,8 +45,8 @@ const WORKERS: usize = 16;
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
-/// Nodes' load reports trigger an evaluation of the same autoscaler at most this often. It is also
-/// the retry delay of a failed wake-up.
+/// Nodes' load reports trigger an evaluation of the same autoscaler at most this often. A failed
+/// scale-up from zero replicas is also retried after this delay.
 const SIGNAL_GAP: Duration = Duration::from_secs(1);
 /// How long a new leader waits before its first evaluations, so that it has scraped metrics by
 /// then.
@@ -67,9 +69,9 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Clears the timelines and signals when the future of [`AutoscalerController::run`] is dropped. A spawned
-/// task must not own this guard, because an aborted task may be dropped after this server has
-/// become the leader again, and would then clear the new state.
+/// Clears the recorded decisions and load reports when this server stops being the leader, which
+/// drops the future of [`AutoscalerController::run`]. A spawned task must not own this guard. An
+/// aborted task may be dropped after this server leads again, and would clear the new state.
 struct ClearOnDrop {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -221,7 +223,8 @@ fn queue_reported(
 /// annotation `caravel.io/scale-to-zero`, which lists the Services that can wake its target.
 fn needs_evaluation(event: &Event) -> bool {
     let before = event.previous.as_ref().map(|before| before.meta.generation);
-    // `kubectl replace` removes the annotation without changing the generation.
+    // `kubectl replace` removes the annotation without changing the generation. `terms` returns the
+    // Services that the annotation lists.
     let can_sleep = |entry| !BY_SERVICE.terms(entry).is_empty();
     let lost_annotation =
         || event.previous.as_ref().is_some_and(can_sleep) && !can_sleep(&event.entry);
@@ -289,8 +292,9 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // The monotonic time starts at the longest stabilization window instead of at zero, so that the
-    // rescales of earlier leaders do not get negative times.
+    // The memory measures time as a `Duration`, which cannot be negative. It must also hold
+    // rescales from before this server became the leader. So this clock starts at the longest
+    // stabilization window instead of at zero.
     let monotonic = LONGEST_WINDOW + shared.began.elapsed();
     let now = time::now();
     // The first evaluation rebuilds the memory from the autoscaler's status and annotation.
@@ -397,8 +401,8 @@ async fn apply_rescale(
 }
 
 /// Restores the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release 0.4
-/// did not write it, and `kubectl replace` removes it. Some targets drop the annotation, so one
-/// successful write is not repeated.
+/// did not write it, and `kubectl replace` removes it. Some kinds of target accept the write but do
+/// not store the annotation. `has_annotated` keeps every evaluation from writing to them again.
 async fn restore_annotation(
     shared: &Shared,
     target: &Target<'_>,
@@ -450,8 +454,8 @@ async fn write_status(
     decision: &Decision,
     history: &History,
 ) -> Result<(), ApiError> {
-    // A status update also writes annotations, which may have changed while the metrics were read. So start from the
-    // newest object.
+    // A status update also writes annotations, which may have changed while the metrics were read.
+    // So start from the newest object.
     let newest = shared
         .store
         .snapshot()

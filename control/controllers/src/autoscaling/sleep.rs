@@ -8,9 +8,10 @@
 //! where the proxies read it. For a Service `web`, the annotation changes like this:
 //!
 //! ```text
+//! annotation   events while it has this value
 //! awake:web    the metrics recommend zero replicas
-//! asleep:web   the proxies hold new requests; after DRAIN, the target is scaled to zero
-//! asleep:web   a node reports a waiting request, and the target is scaled to one
+//! asleep:web   the proxies hold new requests; after DRAIN, the target is scaled to zero;
+//!              later, a node reports a waiting request, and the target is scaled to one
 //! awake:web    the proxies forward the held requests once the pod is ready
 //! ```
 
@@ -119,9 +120,9 @@ pub(super) fn services(
         .behavior
         .as_ref()
         .and_then(|behavior| behavior.scale_up.as_ref());
-    let never_grows =
+    let is_scale_up_disabled =
         scale_up.is_some_and(|rules| rules.select_policy.as_deref() == Some("Disabled"));
-    if hpa.spec.min_replicas != Some(0) || never_grows {
+    if hpa.spec.min_replicas != Some(0) || is_scale_up_disabled {
         return Vec::new();
     }
     let namespace = hpa.metadata.namespace.clone().unwrap_or_default();
@@ -130,8 +131,9 @@ pub(super) fn services(
         if target.is_none() {
             return Vec::new();
         }
-        // Keep the stored Services, so that a transient failure does not make the proxies reject
-        // held requests.
+        // The target exists, so the failure to read its scale may be transient. An empty list would
+        // remove the annotation, and the proxies would reject the requests that they hold. So keep
+        // the stored Services.
         return Sleep::of(hpa).services;
     };
     let template_labels = target.and_then(|target| {
@@ -146,6 +148,7 @@ pub(super) fn services(
         namespace,
         ..Meta::default()
     };
+    // Leave out a Service that also selects another workload's active pod with one of its ports.
     let has_no_other_pods = |name: &ObjectName| {
         let Ok(Some(service)) = cluster.get::<Service>(name) else {
             return false;
@@ -176,10 +179,10 @@ fn read_target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler
     serde_json::from_slice(&cluster.entry(&key)?.json).ok()
 }
 
-/// The labels that a selector requires. They stand in for the template's labels if a custom resource has no pod
-/// template.
+/// The labels that a selector requires. They stand in for the template's labels if a custom
+/// resource has no pod template.
 fn required_labels(selector: &Selector) -> BTreeMap<String, String> {
-    // Each requirement yields the `key=value` terms that satisfy it. Keep those with one choice.
+    // `a=1` yields the one term `a=1`, which fixes a label. `a in (1,2)` yields two and is skipped.
     let terms = required_terms(selector)
         .into_iter()
         .filter(|terms| terms.len() == 1)

@@ -54,7 +54,8 @@ const TOO_MANY_MISSED_RUNS: i64 = 100;
 /// time is ignored: either the clock that wrote it or this server's clock is wrong. Upstream would
 /// start no Job until that time.
 const MAX_FUTURE_SECONDS: i64 = 86_400;
-/// If the time of the last run is ignored, only the runs within this many seconds are started.
+/// If the time of the last run is ignored for that reason, it is unknown which runs were missed.
+/// A run is then started only if it became due at most this many seconds ago.
 const CATCH_UP_SECONDS: i64 = 59;
 
 /// A CronJob, its Jobs, and the status and plan that this reconcile builds.
@@ -206,6 +207,9 @@ impl Planner<'_> {
         {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
+        // Each Job can advance the two times in the status. A finished Job that `status.active`
+        // still lists gets an Event, and an unfinished Job that is not listed is handled
+        // separately.
         let listed_uids = self.active_uids();
         let jobs = self.jobs.clone();
         for job in &jobs {
@@ -228,8 +232,9 @@ impl Planner<'_> {
         self.prune_active(&jobs);
     }
 
-    /// `lastScheduleTime` is derived from the existing Jobs. If it were written right after a Job's
-    /// creation, a change of leader between the two writes would lose it.
+    /// Moves `lastScheduleTime` forward to the scheduled time of an existing Job. Creating a Job
+    /// and updating the status are two writes, and the leader may change between them. Every
+    /// reconcile therefore derives the time from the Jobs, so that no run goes unrecorded.
     fn advance_last_schedule_time(&mut self, scheduled_at: Timestamp) {
         let last = self.status.last_schedule_time.as_ref().map(|last| last.0);
         if last.is_none_or(|last| last < scheduled_at || !self.is_plausible(last)) {
@@ -328,20 +333,21 @@ impl Planner<'_> {
         let Some(timetable) = self.timetable_or_warn() else {
             return;
         };
-        // The next run follows the latest run that is due now, or else the last run that was
-        // started. `@every` counts from that time, not from this reconcile.
-        let since = self.due_after();
-        let last = timetable
-            .latest(since, self.now)
-            .unwrap_or(since.min(self.now));
-        let Some(next) = timetable.next(last) else {
+        // An `@every` schedule counts from the previous run, so the next run cannot be computed
+        // from the current time. The previous run is the one that is due now, if there is one, or
+        // else the last one that was started.
+        let due_after = self.due_after();
+        let previous_run = timetable
+            .latest(due_after, self.now)
+            .unwrap_or(due_after.min(self.now));
+        let Some(next_run) = timetable.next(previous_run) else {
             let schedule = &self.cron_job.spec.schedule;
             let message = format!("invalid schedule: {schedule} : it never fires");
             self.warn("InvalidSchedule", message);
             return;
         };
         // Reconcile again at the next run.
-        self.plan.again(next);
+        self.plan.again(next_run);
         if let Some(due) = self.latest_due_run(&timetable) {
             self.start_job(cluster, due);
         }
@@ -430,7 +436,8 @@ impl Planner<'_> {
             }));
     }
 
-    /// Builds the Job for a scheduled time. Its name contains the minute, so a CronJob starts at most one Job a minute.
+    /// Builds the Job for a scheduled time. Its name contains the minute, so a CronJob starts at
+    /// most one Job a minute.
     fn build_job(&self, due: Timestamp) -> Job {
         let metadata = &self.cron_job.metadata;
         let template = self.cron_job.spec.job_template.clone();

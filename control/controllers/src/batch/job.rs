@@ -6,8 +6,9 @@
 //! finalizer is removed. Removing the finalizer is called *releasing* the pod.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*. `reconcile`
-//! finds the Job's pods, and `advance` builds the plan for them.
+//! write that fails normally stops the rest of the plan. In a group that was added with
+//! `Plan::isolate`, it stops only that group. `reconcile` finds the Job's pods, and `advance`
+//! builds the plan for them.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +60,7 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "job-controller";
 
+/// Whether the Job's selector matches its own pod template. If not, the selector is invalid.
 fn selects_its_template(job: &Job) -> bool {
     let template = job
         .spec
@@ -79,9 +81,9 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if conditions::is_finished(job) {
         return false;
     }
-    // A terminating Job does not disown pods, and counts only the pods that it selects. It counts
-    // none if its selector is invalid. A pod that it does not count must be reported as untracked,
-    // or that pod would keep its finalizer for ever.
+    // Normally, a Job disowns a pod that no longer matches its selector. A terminating Job just
+    // ignores such a pod, and ignores all its pods if the selector is invalid. An ignored pod would
+    // keep its finalizer for ever, so it is reported as untracked.
     job.metadata.deletion_timestamp.is_none()
         || (selects_its_template(job) && job.selector().matches(labels))
 }
@@ -150,6 +152,7 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     // Add the pods that were released earlier to the counters, and list the newly terminated ones.
     let mut status = tracking::count_released_pods(state);
     let to_release = tracking::track(&mut status, state, &tally, result.as_ref(), &pod_changes);
+    // `context.last.refused` has the writes of the previous reconcile that were refused.
     let last_plan_failed = !context.last.refused.is_empty();
     pod_changes.set_pod_counts(state, last_plan_failed, &mut status);
     let mut events = Vec::new();

@@ -91,8 +91,9 @@ fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// Whether the changed object's owners need a check. A cluster-scoped dependent is always checked.
-/// If an owner is deleted later, the reconcile of that owner handles the dependent.
+/// Whether the changed object's owners need a check. They need none if all are in the object's
+/// namespace and are not being deleted. If such an owner is deleted later, the reconcile of that
+/// owner handles the object. A cluster-scoped object with owners is always checked.
 fn may_have_lost_an_owner(changed: &Changed<'_>) -> bool {
     let meta = changed.meta();
     let is_alive = |owner: &Owner| {
@@ -146,8 +147,9 @@ fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Whether the object is an Event. This controller ignores changes to Events and would miss their
-/// deletion, so an Event must not block the deletion of its owner.
+/// Whether the object is an Event. This controller ignores changes to Events, so it would not
+/// notice that a blocking Event is gone, and the owner would wait for ever. An Event therefore
+/// never blocks the deletion of its owner.
 fn is_event(entry: &Entry) -> bool {
     entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
 }
@@ -256,7 +258,8 @@ fn collect_all<'a>(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    // Skip as many dependents as the previous reconcile did, plus those whose writes failed in it.
+    // The counter exists only if the previous batch was full. In that case, skip as many dependents
+    // as that batch did, plus those whose writes failed in it.
     let newly_failed = context.last.refused.len();
     let skipped = match context.last.counters.get(SKIPPED) {
         Some(counter) => counter.times as usize + newly_failed,
@@ -269,6 +272,7 @@ fn collect_all<'a>(
     });
     let batch: Vec<Vec<Action>> = actions_by_dependent.skip(skipped).take(BATCH).collect();
     if batch.len() == BATCH {
+        // Counters are made for retries, hence the names. Here `times` holds the number to skip.
         let counter = Attempts {
             times: u32::try_from(skipped).unwrap_or(u32::MAX),
             last: context.now,

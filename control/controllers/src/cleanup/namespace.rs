@@ -92,8 +92,8 @@ fn reconcile(
     if !finalizers.clone().any(is_own_finalizer) {
         return Ok(plan);
     }
-    // `deletionTimestamp` is rounded down to a second, so one second is added to the delay. If a
-    // wrong clock put the timestamp far in the future, there is no delay.
+    // `deletionTimestamp` is rounded down to a second, so one second is added to the delay. A wrong
+    // clock may have put the timestamp far in the future. `abs` skips the delay in that case.
     if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
         plan.again(time::after(deleted.0, PAUSE_SECONDS + 1));
         return Ok(plan);
@@ -113,13 +113,13 @@ fn reconcile(
     }
     // This action deletes the namespace's objects in extension API servers, if there are any such
     // servers.
-    let empty = Operation::Empty {
+    let empty_namespace = Operation::Empty {
         namespace: key.name.clone(),
     };
-    let empty_extensions = extension_servers::operation(cluster, context, empty);
+    let delete_in_extensions = extension_servers::operation(cluster, context, empty_namespace);
     // The error of a deletion in the previous reconcile, if there is still something to delete.
     let mut failure = None;
-    if empty_extensions.is_some() {
+    if delete_in_extensions.is_some() {
         failure = context.last.refusal(Verb::EmptyExtensions);
     }
     if failure.is_none() && !content.is_empty() {
@@ -137,7 +137,8 @@ fn reconcile(
     // Conditions are written only if the Namespace will still exist after this reconcile.
     let will_remain = !content.is_empty() || failure.is_some() || has_other_finalizers;
     // The error message of a failed write may differ each time. Writing each message to the status
-    // would enqueue the Namespace again at once, and so bypass the back-off.
+    // would enqueue the Namespace again at once, and so bypass the back-off. So while the failure
+    // lasts, the status is written at most once in `PAUSE_SECONDS`.
     let repeats_failure =
         failure.is_some() && reported_failure_recently(cluster, &namespace, context);
     if will_remain && old_conditions != Some(&conditions) && !repeats_failure {
@@ -146,16 +147,16 @@ fn reconcile(
         plan.isolate([Action::update_status(&object)]);
     }
     if content.is_empty() {
-        // `empty_extensions` fails while such a server has objects left. That stops the plan, so
-        // the finalizer stays.
-        plan.actions.extend(empty_extensions);
+        // `delete_in_extensions` fails while such a server has objects left. That stops the plan,
+        // so the finalizer stays.
+        plan.actions.extend(delete_in_extensions);
         plan.actions.extend(finalize(&namespace, &key.name));
         return Ok(plan);
     }
     plan_deletions(&mut plan, &content);
     // The objects in extension API servers are deleted in the same reconcile, and not afterwards,
     // because the finalizer of an ordinary object may be waiting for their deletion.
-    plan.actions.extend(empty_extensions);
+    plan.actions.extend(delete_in_extensions);
     Ok(plan)
 }
 
@@ -420,7 +421,9 @@ mod tests {
                 vec![recent.as_str(), CONFIG_MAP],
                 "again at 2026-01-01T00:01:01Z\n",
             ),
+            // A timestamp far in the future causes no delay.
             (vec![future.as_str()], "finalize namespace a\n"),
+            // The other finalizer keeps the Namespace, so its conditions are written.
             (
                 vec![with_other_finalizer.as_str()],
                 "status namespace a\nfinalize namespace a\n",
@@ -429,6 +432,7 @@ mod tests {
                 vec![NAMESPACE, IN_OTHER_NAMESPACE],
                 "finalize namespace a\n",
             ),
+            // The ConfigMap is not deleted while a pod remains.
             (
                 vec![NAMESPACE, CONFIG_MAP, POD],
                 "status namespace a\ndelete pod a/p background\n",

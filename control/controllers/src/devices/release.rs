@@ -35,8 +35,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name of a timer that serves only as a flag. It tells the next reconcile that the previous
-/// one removed the allocation.
+/// The name of a timer that the first reconcile starts when it removes the allocation. A plan's
+/// timers are shown to the next reconcile, which here checks only whether this one exists.
 const DEALLOCATED: &str = "deallocated";
 /// How long an unallocated claim keeps the finalizer. The scheduler adds the finalizer first and
 /// allocates in a second write, so the finalizer must not be removed in between.
@@ -58,19 +58,21 @@ fn reconcile(
         Ok(pod.is_none_or(|pod| pod.metadata.uid.as_deref() != Some(uid) || claims::is_done(&pod)))
     };
     // The consumers that keep their reservation. Consumers other than pods always do.
-    let mut remaining = Vec::new();
+    let mut remaining_consumers = Vec::new();
     for consumer in claims::consumers(&stored) {
         if !claims::is_pod(consumer) || !is_pod_done(&consumer.name, &consumer.uid)? {
-            remaining.push(consumer.clone());
+            remaining_consumers.push(consumer.clone());
         }
     }
     let has_finalizer = claims::has_finalizer(&stored);
     let is_terminating = entry.meta.is_terminating();
     let is_allocated = claims::allocation(&stored).is_some();
-    let lost_consumers = remaining.len() < claims::consumers(&stored).len();
+    let has_done_pods = remaining_consumers.len() < claims::consumers(&stored).len();
     // Deallocate when the last consumer leaves, or when a claim without consumers is deleted.
-    let deallocates =
-        has_finalizer && is_allocated && remaining.is_empty() && (lost_consumers || is_terminating);
+    let deallocates = has_finalizer
+        && is_allocated
+        && remaining_consumers.is_empty()
+        && (has_done_pods || is_terminating);
     let (mut plan, mut claim) = (Plan::nothing(), ResourceClaim::clone(&stored));
     if deallocates {
         claim.status = Some(Default::default());
@@ -78,13 +80,14 @@ fn reconcile(
         plan.push(Action::update_status(&claim));
         return Ok(plan);
     }
-    if lost_consumers {
+    // Otherwise only remove the reservations of the pods that are done.
+    if has_done_pods {
         claim.status.get_or_insert_default().reserved_for =
-            (!remaining.is_empty()).then_some(remaining);
+            (!remaining_consumers.is_empty()).then_some(remaining_consumers);
         plan.push(Action::update_status(&claim));
         return Ok(plan);
     }
-    if !remaining.is_empty() {
+    if !remaining_consumers.is_empty() {
         // The claim is still in use by all of its consumers.
         return Ok(plan);
     }
@@ -93,7 +96,8 @@ fn reconcile(
         let last_change_seen_at = (context.first_seen)(entry.revision);
         let due = time::after(last_change_seen_at, ALLOCATION_SECONDS);
         let was_just_deallocated = context.last.timer_elapsed.contains_key(DEALLOCATED);
-        // Unless one of these holds, the scheduler may be about to allocate the claim.
+        // The scheduler may have just added the finalizer, and be about to allocate. So the removal
+        // waits until `due`, unless the claim is being deleted or was just deallocated here.
         if is_terminating || was_just_deallocated || due <= context.now {
             if let Some(finalizers) = &mut claim.metadata.finalizers {
                 finalizers.retain(|finalizer| finalizer != FINALIZER);

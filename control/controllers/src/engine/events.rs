@@ -175,12 +175,13 @@ impl Messages {
             self.hashes.fill(None);
         }
         self.last_second = now.as_second();
-        // Setting the lowest bit makes the hash nonzero, so that a slot takes only four bytes.
+        // Set the lowest bit to make the hash nonzero. An `Option<NonZeroU32>` takes only four
+        // bytes, and an `Option<u32>` would take eight.
         let hash = NonZeroU32::MIN | hash as u32;
         if self.hashes.contains(&Some(hash)) {
             return Grouping::Separate;
         }
-        // The new hash overwrites the last slot, which is first moved to the front.
+        // Insert the new hash at the front. If the array is full, that drops the oldest hash.
         let was_full = self.hashes.iter().all(Option::is_some);
         self.hashes.rotate_right(1);
         self.hashes[0] = Some(hash);
@@ -249,11 +250,12 @@ impl Correlator {
         });
         let is_spam = !bucket.try_take_token(now);
 
-        // Step 2: choose the Event that counts this record.
+        // Step 2: choose the Event that counts this record. Each key narrows the previous one:
+        // `similar_key` adds the reason to `object_key`, and `message_key` adds the message.
         let similar_key = self.hasher.hash_one((object_key, &record.reason));
         let message_key = self.hasher.hash_one((similar_key, &record.message));
         let messages = self.similar.entry(similar_key, Messages::default);
-        let (key, message) = match messages.add(message_key, now) {
+        let (event_key, message) = match messages.add(message_key, now) {
             Grouping::Combined => (
                 similar_key,
                 format!("(combined from similar events): {}", record.message),
@@ -261,7 +263,8 @@ impl Correlator {
             Grouping::Separate => (message_key, record.message.clone()),
         };
 
-        // Step 3: count the record. Spam is counted too, so the next write of the Event shows it.
+        // Step 3: count the record. A record that is dropped as spam is counted too, so the next
+        // write of the Event has the true count.
         let namespace = record
             .about
             .namespace
@@ -269,7 +272,7 @@ impl Correlator {
             .filter(|namespace| !namespace.is_empty())
             .unwrap_or_else(|| "default".to_owned());
         let object = record.about.name.as_deref().unwrap_or_default();
-        let seen = self.seen.entry(key, || RecordedEvent {
+        let seen = self.seen.entry(event_key, || RecordedEvent {
             count: 0,
             nonce,
             uuid: None,
@@ -336,7 +339,8 @@ mod tests {
     }
 
     /// Correlates a record at the Unix time `second`, which is also its nonce, and describes the
-    /// write. In the description, `x2` means a count of 2.
+    /// write. In the description, `n/p.1` is the Event `p.1` in the namespace `n`, and `x2` means a
+    /// count of 2.
     fn correlated(correlator: &mut Correlator, message: &str, second: i64) -> String {
         match correlator.correlate(
             &record(message),

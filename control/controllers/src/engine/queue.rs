@@ -52,9 +52,9 @@ pub struct Queue {
     /// The busy keys that were added again since they were taken.
     dirty: BTreeSet<ObjectName>,
     /// When each delayed key is due.
-    delays: BTreeMap<ObjectName, Instant>,
-    /// The entries of `delays`, ordered by time.
-    due: BTreeSet<(Instant, ObjectName)>,
+    due_by_key: BTreeMap<ObjectName, Instant>,
+    /// The entries of `due_by_key`, ordered by time.
+    due_by_time: BTreeSet<(Instant, ObjectName)>,
     /// The number of consecutive failures of each key, which determines its back-off.
     failures: BTreeMap<ObjectName, u32>,
     /// The number of calls to `add` since the metrics were last published.
@@ -64,7 +64,7 @@ pub struct Queue {
     /// The time that the caller passed most recently. Only the metrics use it.
     now: Option<Instant>,
     /// When each key began to wait, or became busy. Only the metrics use it.
-    since: BTreeMap<ObjectName, Instant>,
+    waiting_or_busy_since: BTreeMap<ObjectName, Instant>,
     /// How long the most recently taken key had waited.
     last_wait: Duration,
 }
@@ -80,7 +80,7 @@ impl Queue {
                 self.round_robin.push_back(key.namespace.clone());
             }
             if let Some(now) = self.now {
-                self.since.insert(key.clone(), now);
+                self.waiting_or_busy_since.insert(key.clone(), now);
             }
             keys.push_back(key);
         }
@@ -117,7 +117,7 @@ impl Queue {
         self.waiting.remove(&key);
         self.busy.insert(key.clone());
         if let Some(now) = self.now
-            && let Some(since) = self.since.get_mut(&key)
+            && let Some(since) = self.waiting_or_busy_since.get_mut(&key)
         {
             // The key's waiting time ends here, and its busy time starts.
             self.last_wait = now - *since;
@@ -146,9 +146,9 @@ impl Queue {
 
     /// Whether the namespace has a busy key.
     ///
-    /// All cluster-scoped keys share the empty namespace, but they may belong to different tenants,
-    /// as Namespaces do. A stalled cluster-scoped key therefore does not count, so that it does not
-    /// block the other cluster-scoped keys.
+    /// All cluster-scoped keys share the empty namespace, even those of different tenants, such as
+    /// two Namespace objects. If one stalled key made the empty namespace occupied, no other
+    /// cluster-scoped key could get a spare worker. So a stalled cluster-scoped key does not count.
     fn is_occupied(&self, namespace: &str) -> bool {
         self.busy.iter().any(|key| {
             let is_exempt = key.namespace.is_empty() && self.stalled.contains(key);
@@ -165,7 +165,7 @@ impl Queue {
     /// reconcile asked to be requeued.
     pub fn done(&mut self, key: &ObjectName, success: bool, again: Option<Instant>, now: Instant) {
         self.now = Some(now);
-        self.since.remove(key);
+        self.waiting_or_busy_since.remove(key);
         self.busy.remove(key);
         self.first_seen_busy.remove(key);
         self.stalled.remove(key);
@@ -177,10 +177,10 @@ impl Queue {
         } else {
             let failures = self.failures.entry(key.clone()).or_default();
             let delay = Backoff::new(FIRST_DELAY, LONGEST_DELAY).delay(*failures + 1);
-            // If a retry is still scheduled, this attempt was caused by an event, and does not
-            // lengthen the back-off. Otherwise a burst of events would reach the longest delay
-            // within milliseconds.
-            if !self.delays.contains_key(key) {
+            // If the key is still delayed, this attempt was caused by an event and not by the
+            // retry timer. Such a failure is not counted, because a burst of events would then
+            // raise the back-off to its maximum within milliseconds.
+            if !self.due_by_key.contains_key(key) {
                 *failures += 1;
             }
             self.retries += 1;
@@ -203,18 +203,18 @@ impl Queue {
 
     /// Delays the key until `at`, unless it is already due sooner.
     pub fn later(&mut self, key: &ObjectName, at: Instant) {
-        if let Some(before) = self.delays.get(key) {
+        if let Some(before) = self.due_by_key.get(key) {
             if *before <= at {
                 return;
             }
-            self.due.remove(&(*before, key.clone()));
+            self.due_by_time.remove(&(*before, key.clone()));
         }
-        self.delays.insert(key.clone(), at);
-        self.due.insert((at, key.clone()));
+        self.due_by_key.insert(key.clone(), at);
+        self.due_by_time.insert((at, key.clone()));
     }
 
-    /// Marks the keys that have been busy for too long as stalled. If keys are waiting for a worker, returns when to
-    /// call this again.
+    /// Marks the keys that have been busy for too long as stalled. If keys are waiting for a
+    /// worker, returns when to call this again.
     pub fn mark_stalled(&mut self, now: Instant) -> Option<Instant> {
         // `take` is not given the time, so a key's time starts when this method first sees it busy.
         for key in self.busy.difference(&self.stalled) {
@@ -225,9 +225,9 @@ impl Queue {
         let stalled = self
             .first_seen_busy
             .extract_if(.., |_, since| *since + STALLED_AFTER <= now);
-        let before = self.stalled.len();
+        let stalled_count_before = self.stalled.len();
         self.stalled.extend(stalled.map(|(key, _)| key));
-        let next = if self.stalled.len() > before {
+        let next = if self.stalled.len() > stalled_count_before {
             // A newly stalled key allows one more worker, which can take a key at once.
             Some(now)
         } else {
@@ -243,17 +243,17 @@ impl Queue {
     /// Adds every delayed key that is due.
     pub fn wake(&mut self, now: Instant) {
         self.now = Some(now);
-        while self.due.first().is_some_and(|(at, _)| *at <= now)
-            && let Some((_, key)) = self.due.pop_first()
+        while self.due_by_time.first().is_some_and(|(at, _)| *at <= now)
+            && let Some((_, key)) = self.due_by_time.pop_first()
         {
-            self.delays.remove(&key);
+            self.due_by_key.remove(&key);
             self.add(key);
         }
     }
 
     /// Adds every delayed key, whether or not it is due.
     pub fn wake_all(&mut self) {
-        if let Some((last, _)) = self.due.last() {
+        if let Some((last, _)) = self.due_by_time.last() {
             self.wake(*last);
         }
     }
@@ -265,12 +265,12 @@ impl Queue {
         let ages = self
             .busy
             .iter()
-            .filter_map(|key| Some(self.now? - *self.since.get(key)?));
+            .filter_map(|key| Some(self.now? - *self.waiting_or_busy_since.get(key)?));
         metric.in_progress(&Vec::from_iter(ages));
     }
 
     pub fn next_due(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at)
+        self.due_by_time.first().map(|(at, _)| *at)
     }
 }
 
@@ -375,6 +375,7 @@ mod tests {
         queue.wake(retry);
         queue.take(MANY_WORKERS);
         queue.done(&key("a"), FAILED, None, retry);
+        // The 20 failures counted as one, so this is the second, and the delay doubles only once.
         assert_eq!(queue.next_due(), Some(retry + 2 * FIRST_DELAY));
     }
 
@@ -388,6 +389,7 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| queue.take(2)).count(), 4);
         let due = queue.mark_stalled(now).unwrap();
         assert_eq!(queue.take(2), None);
+        // At `due` the four keys stall, and each allows one more worker.
         assert_eq!(queue.mark_stalled(due), Some(due));
         assert_eq!(queue.take(2), Some(ObjectName::new("quiet", "0")));
     }

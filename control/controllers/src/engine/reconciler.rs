@@ -43,8 +43,9 @@ use crate::engine::writes::outcomes::Outcomes;
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The requeue delay after a plan stopped because an update returned 404. Without a delay, a
-/// webhook that always returns 404 would cause a hot loop.
+/// A plan stops if one of its updates returns 404, which normally means that the object was
+/// deleted. The key is reconciled again after this delay. Without the delay, a webhook that always
+/// returns 404 would cause a hot loop.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 256;
@@ -96,7 +97,7 @@ struct Planned {
     /// When the plan wants its key to be requeued.
     requeue_at: Option<Instant>,
     /// The revision of the snapshot that was reconciled.
-    revision: Revision,
+    snapshot_revision: Revision,
     /// The labels of the Job sync metrics. `None` unless the key is an unfinished Job.
     job_sync: Option<[&'static str; 2]>,
     turn: Option<Turn>,
@@ -106,8 +107,8 @@ struct Planned {
 struct State {
     queue: Queue,
     carryovers: BTreeMap<ObjectName, Carryover>,
-    /// The plans for which the loop has yet to spawn a task. The queue limits how many keys are
-    /// taken at once, which bounds this list and the next.
+    /// The plans for which the loop has yet to spawn a task. Neither this list nor `large` can
+    /// grow without bound, because the queue limits how many keys are taken at once.
     planned: Vec<Planned>,
     /// The keys of large objects for which the loop has yet to spawn a task.
     large: Vec<TakenKey>,
@@ -165,6 +166,8 @@ impl Reconciler {
                 // Enqueue the delayed keys that are due.
                 state.queue.wake(now);
                 state.queue.publish_metrics(&self.metric);
+                // A key that has been busy for long, such as one that waits for a slow webhook, is
+                // marked as stalled. The queue then allows one more key to be taken.
                 let stall_check = state.queue.mark_stalled(now);
                 let delayed_key_due = state.queue.next_due();
                 // Wake up periodically while a batch runs. Even if the batch is stuck on one key,
@@ -305,7 +308,7 @@ impl Reconciler {
         };
         let planned = Planned {
             requeue_at: plan.again_at.map(to_monotonic),
-            revision: cluster.revision(),
+            snapshot_revision: cluster.revision(),
             job_sync,
             taken,
             plan,
@@ -373,7 +376,7 @@ impl Reconciler {
             mut taken,
             plan,
             requeue_at,
-            revision,
+            snapshot_revision,
             job_sync,
             ..
         } = planned;
@@ -385,10 +388,10 @@ impl Reconciler {
                 .metrics
                 .job_synced(labels, success, taken.began.elapsed());
         }
-        // If the plan wrote something and failed only with conflicts, the back-off is reset.
-        // Conflicts are common for a key that owns many objects, and must not slow down its
-        // progress.
-        let wrote_something = executed.revision > revision;
+        // Conflicts are common for a key that owns many objects, and a growing back-off would slow
+        // that key down. So if the plan wrote something and failed only with conflicts, `forget`
+        // resets the key's back-off.
+        let wrote_something = executed.revision > snapshot_revision;
         let has_only_conflicts = refused.iter().all(|(_, error)| error.is_conflict());
         if wrote_something && has_only_conflicts {
             self.state.lock().queue.forget(&taken.key);

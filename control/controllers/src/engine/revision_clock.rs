@@ -27,7 +27,7 @@ const RESOLUTION: Duration = Duration::from_secs(1);
 /// paused, and may have missed heartbeats. All ages are then reset.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
-/// The newest revision of a short interval. The interval starts and ends with a new revision.
+/// Stands for the revisions that were first seen between `start` and `end`, and holds the newest.
 #[derive(Clone, Copy)]
 struct Observation {
     revision: Revision,

@@ -78,6 +78,8 @@ fn reconcile(
         user.is_some_and(|user| user.in_group(KUBEADM_GROUP))
     });
     let [kubeadm_config, kubelet_config] = configurations(settings, address);
+    // While `kubeadm-config` is missing, one reconcile does either step 1 or, if nothing of step 1
+    // is missing, step 2. Each created object triggers the next reconcile.
     if has_kubeadm_token && let Some(step_2) = create_if_missing(cluster, &kubeadm_config) {
         let step_1 = create_roles_and_kubelet_config(cluster, &kubelet_config);
         if step_1.is_empty() {
@@ -88,7 +90,7 @@ fn reconcile(
         }
         return Ok(plan);
     }
-    // Step 3.
+    // Step 3: create `cluster-info`, or update it if it has our label and is outdated.
     let text = discovery_kubeconfig(&address.to_string(), signing_ca(settings));
     let mut wanted = config_map(info_name, KUBECONFIG_KEY, text);
     match cluster.get::<ConfigMap>(info_name)? {
@@ -98,9 +100,9 @@ fn reconcile(
             plan.push(Action::create(&wanted));
         }
         Some(old) if is_managed(&old) && kubeconfig(&old) != kubeconfig(&wanted) => {
-            // The update drops the bootstrap tokens' signatures of the old kubeconfig, and another
-            // controller signs the new kubeconfig. kubeadm waits while a signature is missing, but
-            // fails if the signature is wrong.
+            // `cluster-info` also holds a signature of the kubeconfig for each bootstrap token.
+            // kubeadm fails on a wrong signature, but waits for a missing one. So the update drops
+            // the old signatures, and another controller signs the new kubeconfig.
             wanted.metadata = old.metadata.clone();
             plan.push(Action::update(&wanted));
         }
@@ -254,6 +256,7 @@ mod tests {
                 1,
                 "create configmap kube-public/",
             ),
+            // An outdated `cluster-info` is updated even without a token, but only if it is ours.
             (vec![info("caravel")], 1, "update configmap kube-public/"),
             (vec![info("another")], 0, ""),
         ] {

@@ -61,7 +61,8 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
 
 /// Returns the namespaces that own a host through the Gateway API. These are the namespace of the
 /// Gateway or route that named the host first, and for a route also the namespaces of its Gateways.
-/// The list is empty if no Gateway or route names the host, or if an Ingress named it earlier.
+/// The list is empty if no Gateway or route names or serves the host. It is also empty if an
+/// Ingress named the host earlier, unless a Gateway or route serves the host on the shared ports.
 ///
 /// ```text
 /// revision 10   a route in shop, attached to a Gateway in infra, names a.test
@@ -75,12 +76,13 @@ pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     // `inherited` returns the rank that the namespace's Ingresses have for the host.
     let ingress_rank =
         ingress_namespace.and_then(|namespace| routes.0.inherited(namespace, Claim::Host(host)));
-    // There are two candidates, each a revision with its namespaces, and the earlier one wins. The
-    // first candidate is the object that named the host first, if it did so before the Ingresses.
+    // A Gateway or route can own the host in two ways. Each way yields a revision and the owning
+    // namespaces, and the lower revision wins. The first way is to have named the host before any
+    // other Gateway, route or Ingress.
     let first_to_name = gateway::claims::first(cluster, host)
         .filter(|(revision, _)| ingress_rank.is_none_or(|rank| Rank::Revision(*revision) < rank));
-    // The second is the object that actually serves the host, if a Gateway uses the nodes' ports 80
-    // and 443 together with the Ingresses.
+    // The second way is to receive the host's requests on the nodes' ports 80 and 443, which
+    // Gateways can share with the Ingresses. A wildcard hostname is enough for that.
     let serving = gateway::claims::on_shared_ports(cluster, &routes.0, host);
     let earliest = [first_to_name, serving].into_iter().flatten().min();
     earliest.map(|(_, owners)| owners).unwrap_or_default()
@@ -96,8 +98,8 @@ fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
         .is_some();
     let status = ingress.status.as_ref();
     let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    // The frontend is the proxy that responds to the ACME challenges. They cannot reach the Ingress
-    // proxy while a Gateway has the nodes' port 80 to itself.
+    // The frontend is the proxy that responds to the ACME challenges, which arrive on port 80. If a
+    // Gateway uses the nodes' port 80 without sharing it, they cannot reach the Ingress proxy.
     requester.frontend = match addresses {
         _ if gateway::acme::has_port_alone(cluster) => Err(Unreachable(gateway::acme::NOT_SHARED)),
         Some(addresses) if !addresses.is_empty() => Ok(Frontend::Ingress),

@@ -3,7 +3,8 @@
 //! built-in controller is an *alias*, and its Ingresses are served too.
 //!
 //! Whenever an Ingress or its status is written, the API server updates some annotations of the
-//! Ingress. If they are outdated, this controller writes the status just to have them updated.
+//! Ingress: its alias, when it added each host, and how much of it fits into its namespace's memory
+//! budget. If they are outdated, this controller writes the status just to have them updated.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -58,7 +59,7 @@ const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// controller exists.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
-/// The only term of an index that merely marks some of the Ingresses.
+/// Some indexes only select a subset of the Ingresses. They list the whole subset under this key.
 const MARKED: &str = "";
 
 fn mark_if(is_marked: bool) -> Vec<String> {
@@ -191,7 +192,8 @@ fn with_outdated_addresses(cluster: &Cluster) -> Vec<ObjectName> {
         return Vec::new();
     };
     let current = digest(&current_addresses(cluster, &proxy_nodes));
-    // The two ranges cover every hexadecimal digest except `current`.
+    // Look up the digests that sort before `current`, and those that sort after it. Appending `0`
+    // gives a string that sorts between `current` and the next digest.
     let (before_all, after_all) = ("", "g");
     let after_current = format!("{current}0");
     let lower = cluster.lookup_range(&BY_ADDRESSES, before_all..current.as_str());
@@ -241,13 +243,15 @@ fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undeco
     };
     let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
     let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
-    // `is_recorded_as_ours` reads only the Ingress, so it is outdated if an alias has appeared or disappeared.
+    // This reads only the Ingress's class name and alias annotation. If the result differs from
+    // `is_class_served`, an alias was created or deleted, and a write must update the annotation.
     let is_recorded_as_ours = is_recorded_as_ours(&ingress);
     let mut plan = Plan::nothing();
     if is_class_served {
         let addresses = current_addresses(cluster, &proxy_nodes);
         if has_outdated_budget_annotations(cluster, key, &ingress)
-            // Only a later write can record the revision that added a new host.
+            // The revision of a write is unknown until the write is stored. So a new host is
+            // annotated with a placeholder, which the next write replaces with that revision.
             || claims::has_new(&ingress)
             || !is_recorded_as_ours
             || status_addresses(&ingress) != addresses
@@ -524,10 +528,11 @@ mod tests {
             ingress: true,
             ..Settings::default()
         };
-        // The API server has recorded the Ingress's host, and no limit on its rules.
+        // The API server has recorded one host from revision 1, and no limit on the rules.
         let unlimited = "caravel.io/ingress-claims: r1x1";
         let limited = "caravel.io/ingress-served-rules: '0'";
         let without_extras = "caravel.io/ingress-extras-disabled: 'true'";
+        // Each segment of a path costs 32 bytes of the budget.
         let whole_budget = "/".repeat(super::budget::BUDGET / 32);
         // The columns are the path of another Ingress in the namespace, the annotation of this
         // Ingress, and the plan.

@@ -66,7 +66,8 @@ const INVALID_CERTIFICATE: &str = "InvalidCertificate";
 /// Secrets. That reconcile reads all Ingresses, so it runs only while a limit is exceeded.
 const SECRET_LIMITS: &str = "secret-limits";
 
-/// Indexes the Ingresses of the built-in class by their Secrets for TLS and basic authentication.
+/// Indexes the Ingresses of the built-in class (`is_recorded_as_ours`) by their Secrets for TLS and
+/// basic authentication.
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
     let auth_secret = auth_users(ingress).map(|(_, secret)| secret.name);
     let names = secret_names(ingress).map(str::to_owned).chain(auth_secret);
@@ -136,6 +137,7 @@ fn affected_by_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Returns the Ingresses that a change to a Service affects.
 fn affected_by_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = before_and_after(changed).map(|service| proxy_port(&*service?));
+    // A Service that takes or frees one of the proxy's ports affects every Ingress.
     if before != after {
         return object_names(built_in(changed.cluster));
     }

@@ -62,6 +62,7 @@ fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
 /// Indexes the Services of type LoadBalancer, and the Services that used to have that type and
 /// still need a cleanup. They all have the empty string as their index key.
 static RELEVANT: Index<Service> = Index::of_entry(|entry| {
+    // A Service that cannot be decoded is indexed if its status lists addresses.
     let is_relevant = entry.decode::<Service>().map_or_else(
         |_| !listed_addresses(entry).is_empty(),
         |service| balancer::is_balanced(&service) || status::is_managed(&service),
@@ -99,9 +100,10 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Enqueues when the first Ingress of the built-in class appears or the last disappears. Ports 80
 /// and 443 of the nodes are reserved while any such Ingress exists.
 ///
-/// The cluster state may already contain later changes, so counting the Ingresses would not work.
-/// Instead, the key is enqueued if no Ingress sorts before the changed Ingress. If several
-/// Ingresses are added or removed together, that is true for at least one of them.
+/// Counting would not work, because the cluster state may already contain later changes: if two
+/// Ingresses are created together, both changes see a count of two. Instead, the key is enqueued if
+/// no existing Ingress sorts before the changed one. Of several first Ingresses, the one with the
+/// lowest key passes this test. After the last deletion, no Ingress exists, so the test passes too.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
         ingress.is_some_and(|ingress| caravel_ingress_rules::is_recorded_as_ours(&ingress))
@@ -136,15 +138,15 @@ fn reconcile(
         };
         let class = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_class.as_deref());
         let is_ours = is_ours_to_serve(entry, &service, class, has_metallb);
-        let is_wanted =
+        let wants_address =
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
         let is_enabled = settings.load_balancer.is_some();
-        if is_ours && is_wanted && is_enabled {
+        if is_ours && wants_address && is_enabled {
             requests.push(Request::new(cluster, service));
         } else {
             taken_addresses.extend(balancer::addresses(&service));
             let mut actions = status::release(&service, has_metallb);
-            let is_left_to_metallb = has_metallb && class.is_none() && is_wanted && is_enabled;
+            let is_left_to_metallb = has_metallb && class.is_none() && wants_address && is_enabled;
             if is_left_to_metallb {
                 actions.extend(status::left_to_metallb(&service, now));
             }
@@ -182,7 +184,8 @@ fn is_ours_to_serve(
     if status::is_foreign(service) {
         return false;
     }
-    // A Service that has a `Mode` is already served by this controller, and stays so.
+    // While MetalLB has a pool, keep only the Services that this controller already serves. Those
+    // have a `Mode`, which says whether their addresses come from the nodes or from a pool.
     !has_metallb || Mode::of(service).is_some()
 }
 
@@ -226,8 +229,8 @@ fn serve(
     let has_metallb_crd = cluster.entry(&crd).is_some();
     let mut writes = Vec::new();
     for (request, mut outcome) in from_pool.iter().chain(&from_nodes).zip(outcomes) {
-        // A port that has just become shared with the Ingress proxy has a transition period.
-        // Reconcile again when that period ends.
+        // When the Ingress proxy takes over a port of the Service, the status keeps listing that
+        // port for a few seconds. Reconcile again when that time is over.
         if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
             plan.again(at);
         }

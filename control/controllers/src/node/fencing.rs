@@ -15,9 +15,11 @@
 //!   3. p is marked as failed and force-deleted
 //! ```
 //!
-//! Each step depends on the stored result of the one before. The revocation is conditional on the
-//! Lease's version, so a concurrent renewal either comes first and prevents the revocation, or
-//! comes second and fails, which tells the node of the revocation.
+//! Each step begins only once the result of the step before is stored.
+//!
+//! The node may renew its Lease at the moment of the revocation. Both writes name the Lease's
+//! resource version, so only one succeeds. If the renewal wins, nothing is revoked. If the
+//! revocation wins, the node's write fails, and the node thereby learns of the revocation.
 
 #[cfg(test)]
 mod tests;
@@ -93,7 +95,8 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let is_silent = revocation::of_silent_node(cluster, &key.name).is_some();
-    // The taint comes before the deletions: the node is still Ready, and must not get the replacements.
+    // A silent node can still have the condition Ready, so the scheduler could put the replacement
+    // pods on it. The node is therefore tainted before any pod is deleted.
     if let Some(node) = cluster.get::<Node>(key)?
         && let Some(updated) = with_taint(&node, is_silent)
     {
@@ -159,6 +162,7 @@ fn without_revocation(lease: &Lease) -> Lease {
 /// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that
 /// only the stopped pods use. Those volumes can safely be attached elsewhere.
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
+    // The Lease may still have an earlier revocation, whose pods and volumes are carried over.
     let earlier = Revocation::of(lease).unwrap_or_default();
     let pods = BTreeSet::from_iter(coverage.pods.union(&earlier.pods).cloned());
     let (mut released_volumes, mut volumes_in_use) = (earlier.volumes, BTreeSet::new());
@@ -176,6 +180,7 @@ fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease
         seconds: coverage.seconds,
     };
     let mut lease = lease.clone();
+    // The missing holder marks the node as silent. The node's next renewal sets the holder again.
     lease.spec.get_or_insert_default().holder_identity = None;
     let annotations = lease.metadata.annotations.get_or_insert_default();
     annotations.remove(Coverage::KEY);
@@ -223,6 +228,7 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
 /// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or
 /// for one that was already force-deleted and only waits for a finalizer.
 fn deletion_actions(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
+    // The grace period is unset until the pod's deletion begins, and is 0 after a forced deletion.
     let is_finished = match pod.metadata.deletion_grace_period_seconds {
         None => phase(pod) == "Succeeded",
         Some(grace) => grace == 0 && is_terminal(pod),

@@ -29,6 +29,7 @@ pub const CONTROLLER: Controller = Controller {
     // Many workers are needed when a zone fails: it may have hundreds of nodes, and the pods of
     // each are marked as not ready one write after another.
     workers: 32,
+    // Each handler returns the nodes to enqueue when an object of that kind changes.
     wakes: &[on::<Node>(itself), on::<Lease>(of_lease)],
     reconcile,
 };
@@ -129,8 +130,9 @@ fn reconcile(
         plan.isolate([Action::update(&labeled)]);
     }
     // Step 4: the pods. A node that has resumed its heartbeats is skipped even while its condition
-    // is still Unknown, because it reports its pods' readiness itself. A marked pod that is
-    // reported as ready again is left alone for `grace_seconds`.
+    // is still Unknown, because it reports its pods' readiness itself. A recovering node may report
+    // a pod as ready before the node itself looks healthy. Marking that pod again at once would
+    // make its readiness flap, so the pod is left alone for `grace_seconds`.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
         Some("Unknown") if is_overdue => context.settings.node_grace_seconds,
@@ -155,9 +157,9 @@ fn taint_writes(name: &str, old: &Node, new: &Node) -> Vec<Action> {
     actions
 }
 
-/// Returns whether the node should have a `NoExecute` taint, which evicts its pods. That depends on
-/// other nodes, whose changes do not enqueue this one. So for a node that is not ready, this also
-/// adds a requeue to `plan`.
+/// Returns whether the node should have a `NoExecute` taint, which evicts its pods. The rate limit
+/// depends on the state of other nodes, and their changes do not enqueue this node. So for a node
+/// that is not ready, this function also adds a requeue to `plan`.
 fn decide_eviction(
     cluster: &Cluster,
     node: &Node,
@@ -185,8 +187,8 @@ fn decide_eviction(
     if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
         plan.running_timers.insert(QUEUE_TIMER.to_owned());
     }
-    // A node that is queued or rate limited keeps the taint if it already has it. `Suspended` means
-    // that no node is ready.
+    // A node that is behind another node (`Queued`) or is rate limited (`Wait`) gets no new taint,
+    // but keeps one that it has. If no node at all is ready (`Suspended`), the taint is removed.
     let (evicts, requeue_seconds) = match verdict {
         Eviction::Allowed => (true, period),
         Eviction::Queued => (evicting_since(node).is_some(), 1),
@@ -384,7 +386,9 @@ mod tests {
         let unreachable = "{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}";
         let not_ready = unreachable.replace("unreachable", "not-ready");
         // The columns are a label, the seconds since the Lease was seen to change, the objects, and
-        // the plan. The current time is 00:01:00.
+        // the plan. The current time is 00:01:00. A requeue at 00:01:41 is one second after the
+        // heartbeat deadline, one at 00:01:05 repeats the decision on eviction, and one at 00:01:01
+        // confirms that the pods were marked.
         for (label, silent, objects, expected) in [
             (
                 "a node with a recent heartbeat is only requeued",
@@ -485,7 +489,8 @@ mod tests {
     async fn a_pod_that_is_reported_ready_before_its_node_does_not_flap() {
         // Each row is one reconcile, in order. The columns are a label, the seconds since the
         // previous reconcile, the seconds since the node's heartbeat, the node's Ready status, the
-        // pod's Ready status, and whether this reconcile marks the pod as not ready.
+        // pod's Ready status, and whether this reconcile marks the pod as not ready. A pod that is
+        // ready again is left alone for 50 s on an Unknown node, and for 5 s on a NotReady node.
         #[rustfmt::skip]
         let steps = [
             ("the heartbeats stop", 0, 51, "Unknown", "True", true),

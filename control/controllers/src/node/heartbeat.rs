@@ -3,6 +3,9 @@
 //!
 //! A heartbeat's time is the moment when the leader saw the change, because the node's clock may be
 //! wrong. Other writes to the Node are not heartbeats.
+//!
+//! A reconcile remembers things through named *timers*. A timer runs as long as every reconcile of
+//! the node lists it in its plan, and the next reconcile is told how long the timer has run.
 
 use caravel_api::{Key, Kind, ObjectMetaExt, Revision, time};
 use jiff::Timestamp;
@@ -57,7 +60,8 @@ pub(super) fn deadline(
     time::after(grace_start, context.settings.node_grace_seconds)
 }
 
-/// Returns when the node last renewed its Lease, or a substitute if it has no Lease.
+/// Returns when the node last renewed its Lease. Without a Lease, it returns when the Lease was
+/// found to be deleted, or when the store began to accept writes, whichever is later.
 fn last_renewal(
     cluster: &Cluster,
     node_name: &str,
@@ -79,13 +83,15 @@ fn last_renewal(
         return deleted.max(writable_since);
     };
     plan.running_timers.insert(HAS_LEASE.to_owned());
-    // The leader itself writes a revocation to the Lease of a silent node. That write is not a
-    // heartbeat, but it says for how many seconds the node had been silent.
+    // The leader may annotate a silent node's Lease with a *revocation*, which lists pods as
+    // stopped. That write is not a heartbeat. The revocation says for how many seconds the node had
+    // been silent, so the last renewal was that long before the write.
     let Some(revoked) = revocation::of_silent_node(cluster, node_name) else {
         return lease_written;
     };
     let renewed = time::after(lease_written, -i64::from(revoked.seconds));
-    // The silence does not count while the store accepted no writes.
+    // The node could not renew its Lease while the store accepted no writes. So count the silence
+    // from `writable_since` at the earliest, but never from later than the write to the Lease.
     let earliest = writable_since.min(lease_written);
     renewed.max(earliest)
 }
@@ -115,8 +121,7 @@ fn last_write(cluster: &Cluster, key: &Key, context: &ReconcileContext<'_>) -> O
     Some((context.first_seen)(entry.revision))
 }
 
-/// Starts a timer or keeps it running, and returns when it started. A timer runs as long as every
-/// reconcile of the node lists it in its plan.
+/// Starts a timer or keeps it running, and returns when it started.
 fn run_timer(timer: &str, context: &ReconcileContext<'_>, plan: &mut Plan) -> Timestamp {
     plan.running_timers.insert(timer.to_owned());
     let elapsed = context

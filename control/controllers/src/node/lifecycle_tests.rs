@@ -11,7 +11,7 @@ use crate::{Action, Controller, Outcomes, Plan, ReconcileContext, Settings};
 
 const LEASE: &str = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}";
 
-// The seconds since the objects last changed, for `decide_deferred`.
+// `decide_deferred` runs one reconcile. Its first argument is the age of the objects in seconds.
 const JUST_CHANGED: i64 = 0;
 const LONG_UNCHANGED: i64 = 900;
 
@@ -84,6 +84,7 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
         expected: Option<&'static str>,
     }
     const ALIVE: Option<&str> = None;
+    // A node is alive as long as either kind of heartbeat is at most 50 s old, the grace period.
     #[rustfmt::skip]
     let cases = [
         Case { label: "new", heartbeat: None, heartbeat_age: 5, node_age: 5, lease_age: None, expected: ALIVE },
@@ -204,12 +205,13 @@ async fn taints_follow_the_conditions_and_the_zone() {
         // Replacing one NoExecute taint with the other does not wait for the rate limit.
         ("Ready=False unreachable:NoExecute", &[UP], 0, EVICTS),
         ("Ready=Unknown not-ready:NoExecute", &[UP, DOWN, DOWN], 0, UNREACHABLE),
-        // If no node is ready, evictions are suspended. Nodes with `exclude-disruption` do not
-        // count.
+        // If no node is ready, evictions are suspended. A node with `exclude-disruption` does not
+        // count as a ready node, but can still get the NoExecute taint itself.
         ("Ready=False not-ready:NoExecute", &[DOWN], 0, KEEPS_PODS),
         (DOWN, &["Ready=True node.kubernetes.io/exclude-disruption="], 0, KEEPS_PODS),
         ("Ready=False node.kubernetes.io/exclude-disruption=", &[UP], 0, EVICTS),
-        // Nodes without a condition count as unready, but are not in the queue.
+        // A small zone stops evicting once more than two nodes, and at least 55%, are unready.
+        // Nodes without a condition ("") count as unready, but are not in the queue.
         (DOWN, &[UP, "", ""], 0, KEEPS_PODS),
         (DOWN, &[UP, ""], 0, EVICTS),
         // The nodes ahead are not reconciled in this test, so they never get their taint. Each
@@ -276,8 +278,9 @@ async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const FOR_EVER: Option<i64> = None;
     type Tolerated = &'static [Option<i64>];
     // The columns are the pod's node name (only `m` exists), the pod's metadata, its
-    // `tolerationSeconds` for the taints `a` and `b` (a missing item is no toleration), the
-    // seconds that have passed, and whether the pod is evicted.
+    // `tolerationSeconds` for the node's NoExecute taints `a` and `b`, the seconds that have
+    // passed, and whether the pod is evicted. A list of one item tolerates only `a`, and an empty
+    // list tolerates neither taint.
     #[rustfmt::skip]
     let cases: [(&str, &str, Tolerated, u64, bool); _] = [
         ("null", "", &[], 0, false),

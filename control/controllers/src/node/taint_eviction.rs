@@ -39,8 +39,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name of a timer that serves only as a flag. It tells the next reconcile that the pod's
-/// deletion has been planned, so that its disappearance is not reported as a cancelled eviction.
+/// If a pod disappears while its timers run, the next reconcile reports a cancelled eviction. That
+/// would be wrong for a pod that this controller has deleted. So the plan that deletes a pod starts
+/// a timer with this name, and `report_cancellation` reports nothing if that timer is running.
 const DELETION_PLANNED: &str = "evicting";
 
 /// The NoExecute taints of a node. The store keeps this summary for each node that has any.
@@ -74,8 +75,8 @@ fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     taints.filter(|taint| taint.effect == "NoExecute")
 }
 
-/// Enqueues all pods of a node whose NoExecute taints have changed, and the marked pods of a new
-/// node.
+/// Enqueues all pods of a node whose NoExecute taints have changed. For a new node without such
+/// taints, it enqueues only the marked pods, because their marks must be removed.
 fn pods_to_recheck(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_new = changed.previous.is_none() && !changed.deleted;
     let have_taints_changed = Tainted::has_changed(changed);
@@ -107,10 +108,12 @@ fn reconcile(
     let needs_condition = !pods::is_terminal(&pod)
         && pods::condition(&pod, "DisruptionTarget")
             .is_none_or(|condition| condition.status != "True");
+    // A pod that is already being deleted is evicted only if it still needs that condition.
     if pod.metadata.deletion_timestamp.is_some() && !needs_condition {
         return Ok(Plan::nothing());
     }
     let time_limits = time_limits_by_taint(&pod, &node);
+    // Without a time limit, the pod may stay for ever, so a pending eviction is cancelled.
     if time_limits.is_empty() {
         let mut plan = report_cancellation(key, context);
         plan.actions.extend(timers::unmark(&pod));
@@ -246,6 +249,7 @@ mod tests {
                 five_minutes,
                 "status pod a/p\nagain at 2026-01-01T00:06:00Z\n",
             ),
+            // After 100 of the 300 seconds, 200 seconds remain.
             (
                 100,
                 without_time_added,
@@ -259,7 +263,7 @@ mod tests {
                 "{key: k, operator: Exists, tolerationSeconds: -1}",
                 evicted,
             ),
-            // The first matching toleration applies.
+            // The first matching toleration applies, so 270 of its 300 seconds remain.
             (
                 30,
                 taint,

@@ -56,6 +56,8 @@ impl Zone {
     /// The seconds between the tainting of two nodes, or `None` if none may be tainted.
     fn interval(&self) -> Option<i64> {
         let all = self.ready + self.unready;
+        // As upstream, this takes at least three unready nodes. A zone with no ready node counts as
+        // having failed entirely, and keeps the normal rate so that its pods move to other zones.
         let is_mostly_unhealthy =
             self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * UNHEALTHY_PERCENT;
         match (is_mostly_unhealthy, all > LARGE_ZONE) {
@@ -142,8 +144,9 @@ impl Zones {
             .range(..(time::after(now, 1), String::new()))
             .next_back();
         let next_taint_at = last.map_or(now, |(last, _)| time::after(*last, interval));
-        // Nodes are tainted in the order of their names. Tainting an earlier node may fail forever,
-        // so one earlier node is skipped for each interval that `node` has waited.
+        // Nodes are tainted in the order of their names. If tainting the first node kept failing,
+        // that node would block all the others. So for each interval that `node` has been queued,
+        // it ignores one more node at the front of the queue.
         let skipped = (queued.as_secs() / interval.unsigned_abs()) as usize;
         let first_in_line = zone.waiting.iter().nth(skipped);
         if next_taint_at > now {
@@ -223,13 +226,17 @@ mod tests {
             // One zone has failed entirely, and another is healthy.
             ("a1- a2- a3- b1+", "a1", Eviction::Allowed),
             ("a1- a2- a3- b1+", "a2", Eviction::Queued),
+            // The next taint is allowed 10 s after the previous one.
             ("a1!4 a2- a3- b1+", "a2", Eviction::Wait(6)),
             ("a1!10 a2- a3- b1+", "a2", Eviction::Allowed),
             // A taint whose time is in the future is ignored.
             ("a1!-500 a2- b1+", "a2", Eviction::Allowed),
+            // Each zone has its own rate limit.
             ("a1!4 b1- b2+", "b1", Eviction::Allowed),
             // The zone is small and mostly unhealthy.
             ("a1+ a2+ a3- a4- a5-", "a3", Eviction::Wait(10)),
+            // Neither zone is mostly unhealthy: 50% is below the threshold, and two nodes are too
+            // few.
             ("a1+ a2+ a3+ a4- a5- a6-", "a4", Eviction::Allowed),
             ("a1+ a2- a3-", "a2", Eviction::Allowed),
         ] {

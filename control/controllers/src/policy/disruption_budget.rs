@@ -94,6 +94,7 @@ fn reconcile(
     let mut status = budget.status.clone().unwrap_or_default();
     let mut plan = Plan::nothing();
     let mut events = Vec::new();
+    // `expected` is the number of pods that should exist, and `desired` of them must be healthy.
     match scale::expected(cluster, &spec, &pods) {
         Ok((expected, desired)) => {
             let healthy = count_healthy_and_prune_disrupted(
@@ -205,7 +206,8 @@ struct PodCounts {
     healthy: i32,
 }
 
-/// Sets the counts, and allows one disruption for each healthy pod beyond the desired number.
+/// Sets the counts, and allows one disruption for each healthy pod beyond the desired number. A
+/// budget that expects no pods allows no disruption.
 fn set_counts(status: &mut PodDisruptionBudgetStatus, counts: PodCounts, now: Timestamp) {
     status.current_healthy = Some(counts.healthy);
     status.desired_healthy = Some(counts.desired);

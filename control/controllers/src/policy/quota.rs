@@ -1,12 +1,10 @@
 //! Computes each ResourceQuota's `status.used`. Follows `pkg/controller/resourcequota`.
 //!
-//! Admission raises `status.used` in the same transaction that writes an object. So if this
-//! controller computed the usage before that object existed, the controller's update of the quota
-//! fails with a conflict, and cannot undercount.
+//! An object may be created just after this controller has added up the usage, which makes the sum
+//! too low. But admission raises `status.used` in the same transaction that writes the object. The
+//! controller's update of the quota then fails with a conflict, so the low sum is never stored.
 //!
-//! The `wakes` are event handlers, which map a changed object to the quotas to reconcile. `if_any`
-//! skips a handler while no quota exists. [`Totals`] is a running sum of one kind's usage, which
-//! the store keeps up to date.
+//! [`Totals`] is a *view*: a running sum of one kind's usage, which the store keeps up to date.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -34,6 +32,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "resourcequota",
     identity: "resourcequota-controller",
     workers: 2,
+    // Each of these event handlers maps a changed object to the quotas to reconcile. `if_any` skips
+    // a handler while no quota exists.
     wakes: &[
         on::<ResourceQuota>(itself),
         on::<Pod>(if_usage_differs).if_any::<ResourceQuota>(),
@@ -101,7 +101,8 @@ fn reconcile(
     let namespace = key.namespace.as_str();
     let scopes = usage::scopes(&quota);
     let mut plan = Plan::nothing();
-    // These four kinds use resources besides their own count, such as CPU or storage.
+    // Pods, Services and the two kinds of claim consume things such as CPU or storage. Objects of
+    // other kinds are only counted. `of` returns the usage within the quota's namespace and scopes.
     let mut totals_by_resource =
         pod_totals(cluster, namespace, context.now, &mut plan).of(namespace, &scopes);
     totals_by_resource.extend(cluster.view::<Totals<Service>>().of(namespace, &scopes));
@@ -122,7 +123,7 @@ fn reconcile(
         .flatten()
         .map(|(name, _)| (name.clone(), Quantity::from_value(0)))
         .collect();
-    // Only a quota without scopes covers the devices of ResourceClaims and the counts of any kind.
+    // Extended resources of claims, and object counts of all kinds, apply only without scopes.
     if scopes.is_empty() {
         add_unscoped_usage(
             &mut totals_by_resource,
@@ -195,8 +196,9 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
 /// The usage of the namespace's ResourceClaims, expressed as extended resources.
 ///
 /// The scheduler creates a claim for a pod that requests a device as an extended resource, and
-/// annotates it. The pod is already charged for that device, so its claim is not charged again. Any
-/// user can annotate a claim in the same way, so only one claim for each pod is exempt.
+/// annotates the claim. The pod is already charged for that device, so the pod's charge is
+/// subtracted from the claim's. A user could evade the quota by annotating many claims in the same
+/// way. The charge is therefore subtracted from only one claim for each pod.
 fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();

@@ -1,5 +1,5 @@
-//! Attaches CSI volumes to the nodes whose pods need them, by creating and deleting the VolumeAttachments that the
-//! driver's attacher acts on.
+//! Attaches CSI volumes to the nodes whose pods need them, by creating and deleting the
+//! VolumeAttachments that the driver's attacher acts on.
 //!
 //! Follows `pkg/controller/volume/attachdetach`. Each reconcile handles one node. There is only one
 //! worker, because concurrent reconciles of two nodes could both find a volume unattached, and both
@@ -88,7 +88,7 @@ struct NodeState<'a> {
     name: &'a str,
     /// This is `None` if the Node was deleted.
     node: Option<&'a Node>,
-    /// The node's VolumeAttachments, by their names, which are called `id`.
+    /// The node's VolumeAttachments, by their names (`csi-<hash>`). An `id` below is such a name.
     attachments: BTreeMap<String, Arc<VolumeAttachment>>,
     /// The node's stored `status.volumesAttached`.
     old_attached: Vec<AttachedVolume>,
@@ -184,8 +184,11 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Detaches the volumes that no pod needs, unless the node may still have them mounted. The first
-/// matching row applies:
+/// Detaches the volumes that no pod needs, unless the node may still have them mounted.
+///
+/// A pod can opt in to being stopped by its node once the node cannot renew its Lease in time. The
+/// volumes of pods that are known to have stopped this way are *fenced*. The first matching row
+/// applies:
 ///
 /// ```text
 /// the node exists, and does not use the volume          detach at once
@@ -213,8 +216,7 @@ fn detach_unwanted(
     // `in_use` maps the `id` of each volume that the node reports as in use to its unique name.
     let in_use =
         BTreeMap::from_iter(in_use.filter_map(|unique| Some((attachment_of(unique)?, unique))));
-    // A volume is *fenced* if the node has stopped renewing its Lease, and is known to have stopped
-    // the pods that use the volume.
+    // The leader lists the fenced volumes in an annotation of the node's Lease, the *revocation*.
     let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
     for (id, attachment) in attachments
         .iter()
@@ -238,18 +240,17 @@ fn detach_unwanted(
         }
         let volume = attachment.spec.source.persistent_volume_name.as_ref();
         let is_fenced = volume.is_some_and(|volume| fenced.volumes.contains(volume));
-        // A volume is held while the node may have it mounted. A deleted Node reports nothing, so
-        // all its volumes count as held.
-        let is_held = (node.is_none() || in_use.contains_key(id))
+        // A deleted Node reports nothing, so any of its volumes may still be mounted.
+        let may_be_mounted = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
             && !node.is_some_and(is_out_of_service);
         // A shared volume is never detached after a timeout. Detaching does not cut off the old
         // node's access to the file system, so two nodes could then write to the volume.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
         let mut has_timed_out = false;
-        if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
-            // Start or continue this attachment's timer, after which the volume is detached by
-            // force.
+        if may_be_mounted && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
+            // A timer runs as long as each reconcile lists it, and `timer_elapsed` says how long
+            // it has run. After `FORCE_AFTER`, the volume is detached by force.
             changes.plan.running_timers.insert(id.clone());
             changes
                 .plan
@@ -257,7 +258,8 @@ fn detach_unwanted(
             let waited = context.last.timer_elapsed.get(id);
             has_timed_out = waited.is_some_and(|waited| *waited >= FORCE_AFTER);
         }
-        if !is_held || has_timed_out {
+        // Detach the volume, or else keep it listed in the node's status while the node uses it.
+        if !may_be_mounted || has_timed_out {
             changes.writes.push(Action::delete(&**attachment));
         } else if let Some(unique) = in_use.get(id)
             && is_attached(attachment)
@@ -403,7 +405,8 @@ fn bound_volume(
     Ok(volume.filter(|volume| owner(volume) == claim.metadata.uid))
 }
 
-/// Whether this controller created the VolumeAttachment. Other clients may create some for their own purposes.
+/// Whether this controller created the VolumeAttachment, judging by the name `csi-<hash>`. Other
+/// clients may create some for their own purposes.
 fn is_ours(name: &str, attachment: &VolumeAttachment) -> bool {
     name.strip_prefix("csi-")
         .is_some_and(|hash| hash.len() == 64)

@@ -45,9 +45,10 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The delay before a failed provisioning or expansion is retried.
 const RETRY_SECONDS: i64 = 15;
 
-/// Whether the built-in provisioner expands and deletes this volume. While the built-in provisioner
-/// is disabled, Rancher's may run under the same name. A volume is then treated as built-in only if
-/// it has the annotation or the finalizer that only the built-in provisioner sets.
+/// Whether the built-in provisioner expands and deletes this volume. While it is disabled
+/// (`local_storage` is false), Rancher's provisioner may run under the same name, so the name does
+/// not prove who made a volume. The volume must then also have the annotation or the finalizer that
+/// only the built-in provisioner sets.
 pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
     let meta = &volume.metadata;
     let mut finalizers = meta.finalizers.iter().flatten();
@@ -79,6 +80,7 @@ pub fn provision(
     let Some(request) = Request::of(claim, class) else {
         return Ok(Plan::nothing());
     };
+    // The ledger has the disk space that each node has left.
     let ledger = read_ledger(cluster, claim);
     // Use the node that the scheduler has selected, if any.
     let chosen = match annotation(&claim.metadata, SELECTED_NODE) {
@@ -130,6 +132,8 @@ pub fn expand(
 ) -> Result<Plan, Undecodable> {
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
     let growth = growth_request(cluster, claim, volume)?;
+    // Raising a quota uses `Action::provision` too. If that failed in the previous reconcile,
+    // report the error and retry later. Otherwise check that the node has space for the growth.
     let previous_error = context.last.refusal(Verb::Provision);
     let verdict = match previous_error {
         Some(error) => Verdict::Refused(error.to_string()),
@@ -196,9 +200,9 @@ fn growth_request(
     })
 }
 
-/// Reads how much disk space each node has left for the claim. Of the other claims that wait for a
-/// volume, only those with a lower UID count. Otherwise two claims that do not both fit would block
-/// each other.
+/// Reads the *ledger*, which says how much disk space each node has left for the claim. Other
+/// claims that wait for a volume use up space in it too. If two claims do not both fit and each
+/// counted the other, neither would get a volume. So only claims with a lower UID count.
 fn read_ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }

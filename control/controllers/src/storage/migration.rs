@@ -29,7 +29,8 @@ pub const CONTROLLER: Controller = Controller {
 const BATCH: usize = 1000;
 /// The HTTP status codes of a rewrite that fail the migration. Other errors are retried.
 const PERMANENT_ERRORS: [u16; 4] = [400, 403, 413, 422];
-/// The only key in the index of the objects that need a rewrite.
+/// `rewrites` finds the objects in older versions through an index, which lists them all under
+/// this one key.
 const NEEDS_REWRITE: &str = "";
 
 fn reconcile(

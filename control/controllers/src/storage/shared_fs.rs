@@ -1,4 +1,5 @@
-//! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS or GlusterFS (ADR 91).
+//! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS
+//! or GlusterFS (ADR 91).
 //!
 //! The controller asks a node to mount the file system and to create or delete the directory. The
 //! controller then polls for the result, so a file system that hangs blocks none of the
@@ -38,8 +39,8 @@ use crate::storage::matching::claim_spec;
 const RETRY_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The name of both the counter of failures and the timer that measures the wait for the current
-/// node. A plan passes both to the next reconcile, which reads them from `context.last`.
+/// Each reconcile leaves two values for the next one: a counter of failures, and a timer of the
+/// wait for the current node. The next reconcile finds both under this name in `context.last`.
 const STATE_KEY: &str = "shared-fs";
 
 pub fn provision(
@@ -96,9 +97,9 @@ pub fn delete(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    // Each node's error has a different message. Writing each message to the status would enqueue
-    // the volume again at once and bypass the back-off, so later failures are reported only as
-    // Events.
+    // Only the first failure is written to the volume's status, and later ones are only Events.
+    // Each node's error has a different message, so every failure would change the status. That
+    // change would trigger the next reconcile at once, without the back-off.
     let failed = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
@@ -136,8 +137,9 @@ fn on_a_node(
         .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
     let waited = context.last.timer_elapsed.get(STATE_KEY);
-    // `refusal` is the error of the previous request to a node. A conflict only means that the node
-    // has not finished yet.
+    // Count a failure if the previous request to a node returned an error (`refusal`), or if the
+    // node has taken too long. A conflict is no failure: it means that the node is still working.
+    // The timer runs only while each plan lists it, so a failure also resets the timer.
     if let Some(error) = context
         .last
         .refusal(verb)
@@ -158,6 +160,7 @@ fn on_a_node(
             last: context.now,
         },
     );
+    // The number of failures selects the node, so each failure moves on to the next node.
     plan.push(Action::SharedDirectory {
         node: nodes[failure_count as usize % nodes.len()].clone(),
         volume: Box::new(volume),
@@ -199,8 +202,8 @@ fn candidates(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName>
         .collect()
 }
 
-/// Builds the volume's spec. It copies all of the class's parameters, so the volume still works if the class is
-/// deleted.
+/// Builds the volume's spec. It copies all of the class's parameters, so the volume still works
+/// if the class is deleted.
 fn volume_spec(
     name: &str,
     claim: &PersistentVolumeClaim,

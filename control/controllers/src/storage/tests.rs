@@ -157,7 +157,8 @@ async fn local_path_provisioning_and_expansion_check_the_free_space() {
     };
     let no_overcommit = "overcommit: 'false'";
     // Each case has the class's parameters, the objects, the start of the plan, and other text that
-    // the plan must contain. The node's disk has only 1000 bytes, so no volume fits.
+    // the plan must contain. The node's disk has only 1000 bytes, so no volume fits. By
+    // default that is only reported, but a class that forbids overcommitting makes it a failure.
     for (parameters, mut objects, expected_start, expected_text) in [
         (
             "",
@@ -350,6 +351,9 @@ async fn a_volume_is_bound_released_or_reclaimed() {
 
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
+    // The finalizer keeps a volume until its data is deleted. It is added only to a Bound volume
+    // with the policy Delete that is not terminating. It is removed if the data will stay: under
+    // another policy, or when a volume without a claim (Available) is terminating.
     for case @ (policy, phase, is_terminating, had_finalizer, has_finalizer) in [
         ("Delete", "Bound", false, true, true),
         ("Delete", "Bound", false, false, true),
@@ -403,7 +407,9 @@ impl Simulation {
         }
     }
 
+    /// Creates or deletes one of four claims or four volumes. Some are created pre-bound.
     async fn create_or_delete_object(&mut self) {
+        // Every write carries the `epoch`, which is the leader's term.
         let epoch = self.store.leadership().borrow().unwrap();
         let number = self.random.random_range(0..4);
         let size = format!("{}Gi", self.random.random_range(1..4));
@@ -549,7 +555,8 @@ async fn no_volume_is_bound_to_two_claims() {
             let max_lag = 6;
             simulation.reconcile(controller, &key, max_lag).await;
         }
-        // Eventually, no claim is pending while a matching volume is free.
+        // Reconcile current snapshots until the controllers stop writing. After that, no claim may
+        // be pending while a matching volume is free.
         let mut rounds = 0;
         loop {
             let mut wrote = false;

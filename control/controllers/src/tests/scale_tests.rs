@@ -106,9 +106,9 @@ async fn work_does_not_grow_with_unrelated_objects() {
     const MANY: usize = 16;
     let few = peak_visits(1).await;
     let many = peak_visits(MANY).await;
-    // A controller that lists all objects of a kind makes at least 2 * (MANY - 1) more visits in
-    // the larger cluster. A smaller difference is tolerated, because generated names change the
-    // order of lookups.
+    // The larger cluster has 30 more applications, so a controller that lists all objects of a kind
+    // makes at least 30 more visits there. A difference below `MANY` is tolerated, because
+    // generated names change the order of lookups.
     let mut grown = Vec::new();
     for (name, after) in many {
         let before = few.get(name).copied().unwrap_or(0);
@@ -231,6 +231,7 @@ async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng)
     )
 }
 
+/// Removes one field of `object[part]`. The random number `pick` selects the field.
 fn remove_field(object: &mut Value, part: &str, pick: usize) {
     let Some(fields) = object[part]
         .as_object_mut()
@@ -270,8 +271,9 @@ async fn the_second_volume_that_refers_to_a_claim_is_unbound() {
         harness.put(object).await;
     }
     harness.settle().await;
-    // Recreate the race in which both volumes are reconciled before the claim is bound, so that
-    // both refer to the claim.
+    // Both volumes may be reconciled before the claim is bound, and then both refer to the claim.
+    // Recreate that state: unbind the claim, and give the second volume (`spare`) its `claimRef`
+    // back. The claim can have only one volume, so `spare` must be released.
     let [_, spare, claim] = objects.each_ref().map(testing::key_of);
     let unbind = |claim: &mut Value| {
         claim["spec"]["volumeName"] = Value::Null;

@@ -109,6 +109,7 @@ fn renamed(action: Action, created_pods: &mut usize) -> Action {
                 .map(|one| renamed(one, created_pods))
                 .collect();
         }
+        // Only pods are created without a name, because they use `generateName`.
         Action::Create { object, .. } if object.name().is_none() => {
             let pod = serde_json::from_value(object.to_value()).unwrap();
             let node = daemon_set::nodes::target(&pod).map(str::to_owned);
@@ -128,14 +129,17 @@ fn renamed(action: Action, created_pods: &mut usize) -> Action {
 /// Reconciles until nothing changes. Returns the creations and deletions, and the resulting objects
 /// by name.
 ///
-/// Two names stand for pseudo-objects, which are not in the store. In the input, `admission` has
-/// the prefix of the writes to refuse, such as `create pod`. In the output, `controller` holds the
-/// Events and the seconds until the requeue.
+/// Two names stand for pseudo-objects, which are not in the store:
+///
+/// - In the input, `admission` makes writes fail. Each write is logged as a line such as
+///   `create pod a/w-0`, and is refused if that line starts with the text in the field `refuses`.
+/// - In the output, `controller` holds the Events and the seconds until the requeue.
 async fn settle(
     controller: &Controller,
     mut objects: BTreeMap<&str, Value>,
 ) -> (String, BTreeMap<String, Value>) {
     let admission = objects.remove("admission").unwrap_or_default();
+    // No line starts with "nothing", so by default no write is refused.
     let refused_prefix = admission["refuses"].as_str().unwrap_or("nothing");
     let (store, executor) = cluster(&Vec::from_iter(objects.values().map(Value::to_string))).await;
     *executor.refuse.lock() = Some((refused_prefix.to_owned(), ApiError::bad_request("denied")));
@@ -173,6 +177,7 @@ async fn settle(
             last_outcomes = outcomes;
             continue;
         }
+        // This reconcile has changed nothing, so collect the result.
         let mut stored = BTreeMap::new();
         for entry in snapshot.list(&KeyRange::all()) {
             let object = serde_json::from_slice(&entry.json).unwrap();

@@ -81,6 +81,7 @@ fn reconcile(
     if let Some(plan_before_rollout) = rollout.sync_revision() {
         return Ok(plan_before_rollout);
     }
+    // After an adoption, the new ReplicaSet may exist without a Progressing condition.
     progress::record_found_set(&mut rollout, context);
     if paused || is_scaling(&rollout) {
         return Ok(scale_only(rollout, paused, context));
@@ -133,6 +134,7 @@ fn step_rollout(
         clean_up(&rollout, &mut plan);
     }
     rollout.move_changes_to(&mut plan);
+    // `context.last` has the results of the previous reconcile's writes.
     let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
     if refusal.is_some_and(|error| !error.is_conflict()) {
         // The previous update of a ReplicaSet failed, and may fail again. The updates are isolated
@@ -181,6 +183,7 @@ pub struct Set {
     /// such as the template. An outline must not be written back, so `Set::update` applies the
     /// changes to the whole object.
     pub object: ReplicaSet,
+    /// The ReplicaSet as it is stored, without this reconcile's changes.
     stored: Outline<ReplicaSet>,
     changed: bool,
 }
@@ -411,8 +414,8 @@ impl<'a> Rollout<'a> {
             ),
         });
         let mut plan = Plan::nothing();
-        // `context.last` has the results of the previous reconcile's writes. If its create was
-        // refused, write the condition first, because another refusal would stop the plan.
+        // If the previous reconcile's create was refused, this one may be refused too, which would
+        // stop the plan. So the condition that reports the refusal is written before the create.
         match context.last.refusal_of::<ReplicaSet>(Verb::Create) {
             Some(error) if has_deadline => {
                 let message = format!("Failed to create new replica set {name:?}: {error}");
@@ -493,8 +496,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
             .as_ref()
             .is_some_and(|node| is_unreachable(cluster, node))
     });
-    // If no reachable pod remains, delaying the scale-down would only start new pods of the old
-    // template.
+    // Postponing is meant to keep the reachable old pods running. If none remains, the old
+    // ReplicaSet would only start replacements, which have the old template.
     if reachable.iter().all(|pod| pod.meta.is_terminating()) {
         return None;
     }
@@ -507,9 +510,10 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
         .cloned()
 }
 
-/// Whether the pod tolerates the taints of a failed node. Such a pod is never removed from the
-/// node, or its replacement may be scheduled there again. Waiting for such a pod would not help,
-/// because only the scale-down of its ReplicaSet removes the pod.
+/// Whether the pod tolerates the taints of a failed node. A pod that tolerates `out-of-service` is
+/// never removed from the node. If it tolerates `unreachable`, its replacement may be scheduled
+/// there again. Either way, waiting would not help, because only scaling its ReplicaSet down gets
+/// rid of the pod.
 fn tolerates_failure(pod: &Pod) -> bool {
     let tolerations = pod
         .spec

@@ -231,7 +231,8 @@ pub fn record_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_
     set(&mut rollout.status, found);
 }
 
-/// Reports that a Recreate rollout waits for a pod on an unreachable node. This also starts the progress deadline.
+/// Reports that a Recreate rollout waits for a pod on an unreachable node. The progress deadline
+/// counts from the last update of the Progressing condition, so this also starts the deadline.
 pub fn record_unreachable_node(
     rollout: &mut Rollout<'_>,
     pod: &Meta,
@@ -314,7 +315,8 @@ fn update_progressing(rollout: &Rollout<'_>, status: &mut DeploymentStatus, now:
             if previous.status.as_deref() == Some("True") {
                 progressing.last_transition_time = previous.last_transition_time.clone();
             }
-            // `set` would keep a condition with the same reason, and so its old update time.
+            // `set` does nothing if the reason is unchanged, and the deadline would not restart. So
+            // the old condition is removed first.
             remove(status, "Progressing");
         }
         set(status, progressing);

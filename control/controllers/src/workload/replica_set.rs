@@ -83,19 +83,22 @@ pub fn reconcile_pods<O: Kind>(
     status_action: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = set.selector();
-    let (owned, others) = LazyPod::all(cluster, owner.metadata().into(), &selector);
+    // A `LazyPod` is a stored pod with a summary of its state. The `candidates` are the pods that
+    // the owner may have to adopt or release.
+    let (owned, candidates) = LazyPod::all(cluster, owner.metadata().into(), &selector);
     // Only active pods are adopted or released.
-    let others = others
+    let candidates = candidates
         .into_iter()
         .filter(LazyPod::is_active)
         .map(|pod| pod.entry);
-    let claimed = adoption::claim(outlines(others), owner, &selector, pods::is_active);
+    let claimed = adoption::claim(outlines(candidates), owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
     let active: Vec<_> = owned.iter().copied().filter(LazyPod::is_active).collect();
     let mut plan = Plan::nothing();
-    // Carry the back-off's attempt counters over from the previous plan.
+    // The back-off must know how often, and when last, failed pods were replaced. Each plan passes
+    // these counters on to the next reconcile.
     plan.counters = backoff::REPLICAS.recent_attempts(context);
     let status = new_status(set, &active, &owned, context, &mut plan);
     if set.metadata.deletion_timestamp.is_none() {
@@ -133,20 +136,20 @@ fn scale<O: Kind>(
         on_success: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
         on_failure: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
-    // `target` is the number of active pods to reach in this reconcile. It leaves out the pods that
-    // are `stranded` on an unreachable node, and adds at most `BURST` pods. It is zero in a
-    // terminating namespace, which refuses every new pod.
-    let target = if namespaces::is_active(cluster, set.metadata.namespace()) {
+    // Pods are created only up to `creation_limit`, which can be less than `wanted`. Pods that are
+    // `stranded` on an unreachable node are not replaced, and one reconcile adds at most `BURST`
+    // pods. A terminating namespace refuses every new pod, so its limit is zero.
+    let creation_limit = if namespaces::is_active(cluster, set.metadata.namespace()) {
         wanted
             .saturating_sub(stranded(cluster, set, owned))
             .min(active.len() + BURST)
     } else {
         0
     };
-    if active.len() < target {
+    if active.len() < creation_limit {
         // Pods that have just failed are replaced only after a back-off.
         let delayed = apply_back_off(owned, context, plan);
-        let count = (target - active.len()).saturating_sub(delayed);
+        let count = (creation_limit - active.len()).saturating_sub(delayed);
         let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
         let create =
             Action::create_later(move || Action::create(&pod).with_events(create_events.clone()));
@@ -198,6 +201,7 @@ fn stranded(cluster: &Cluster, set: &ReplicaSet, owned: &[LazyPod<'_>]) -> usize
 /// a replacement in `plan` and returns zero.
 fn apply_back_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
+    // Without a recent replacement, look back only as far as the back-off remembers.
     let forgotten_before = backoff::REPLICAS.forgotten_before(context.now);
     let since = plan
         .counters

@@ -164,7 +164,8 @@ pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
 /// ```text
 /// 10 replicas and a maxUnavailable of 2: at least 8 pods must stay available
 /// old set: 8 replicas, 7 available       new set: 5 replicas, 2 available
-/// 1. at most 13 - 8 - 3 = 2 unavailable old replicas may be removed; there is 1:  8 -> 7
+/// the limit of step 1: 13 replicas - 8 that must stay - 3 new unavailable ones = 2
+/// 1. up to 2 unavailable old replicas may be removed, and there is 1:             8 -> 7
 /// 2. 7 + 2 pods are available, so 1 is spare:                                     7 -> 6
 /// ```
 fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
@@ -180,7 +181,8 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let min_available = wanted(rollout.deployment) - max_unavailable(rollout.deployment);
     let new_set = &rollout.sets[new].object;
     let new_unavailable = replicas(new_set) - staying_available(new_set);
-    // The new set's unavailable pods may never become available, so they justify no scale-down.
+    // The new set's unavailable pods may never become available, so they must not be counted as
+    // replacements for old pods.
     let max_scale_down = rollout.total_spec_replicas() - min_available - new_unavailable;
     if max_scale_down <= 0 {
         return false;
@@ -267,15 +269,16 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
-        // The annotation records the Deployment's replicas at the last scaling.
-        let recorded =
+        // The annotation records the Deployment's replicas at the last scaling. While an active
+        // set's annotation differs from `spec.replicas`, the controller takes the Deployment to be
+        // scaling, and does not continue its rollout.
+        let wanted_at_last_scaling =
             history::annotation_number(&rollout.sets[at].object, history::DESIRED_REPLICAS);
-        if active.is_empty() || recorded == Some(wanted) {
+        if active.is_empty() || wanted_at_last_scaling == Some(wanted) {
             // This changes nothing if the set already has the right size.
             rollout.scale(at, wanted);
         } else {
-            // Update the set's annotations even if its size is right. Otherwise the Deployment
-            // would count as scaling for ever.
+            // Unlike `scale`, `rescale` updates the annotation even if the set's size is right.
             rollout.rescale(at, wanted);
         }
         return;
@@ -372,14 +375,14 @@ fn proportional_change(set: &ReplicaSet, deployment: &Deployment) -> i32 {
         .and_then(|status| status.replicas)
         .unwrap_or(0);
     // The annotation records the replicas plus `maxSurge` at the set's last scaling.
-    let before = history::annotation_number(set, history::MAX_REPLICAS)
+    let old_max_total = history::annotation_number(set, history::MAX_REPLICAS)
         .filter(|max| *max > 0)
         .unwrap_or(current_total);
-    if before <= 0 {
+    if old_max_total <= 0 {
         return 0;
     }
-    let after = wanted.saturating_add(max_surge(deployment));
-    let size = f64::from(replicas(set)) * f64::from(after) / f64::from(before);
+    let new_max_total = wanted.saturating_add(max_surge(deployment));
+    let size = f64::from(replicas(set)) * f64::from(new_max_total) / f64::from(old_max_total);
     size.round() as i32 - replicas(set)
 }
 
@@ -391,7 +394,7 @@ mod tests {
     #[test]
     fn fenceposts_round_as_upstream() {
         // Each case has `maxSurge`, `maxUnavailable`, the replicas, and both limits as numbers of
-        // pods.
+        // pods. `maxSurge` rounds up and `maxUnavailable` down. If both are 0, the latter is 1.
         for (surge, unavailable, wanted, expected) in [
             (json!("25%"), json!("25%"), 3, (1, 0)),
             (json!("25%"), json!("25%"), 10, (3, 2)),

@@ -93,7 +93,8 @@ struct StatefulSetWithPods<'a> {
     /// The revision of `spec.template`.
     update: Outline<ControllerRevision>,
     pods: BTreeMap<i64, Outline<Pod>>,
-    /// The highest ordinal in range whose pod has the current revision and is not terminating.
+    /// The highest ordinal in range whose pod has the revision `current` and is not terminating. A
+    /// rollout proceeds from the highest ordinal downwards, so this is how far it has come.
     highest_current: Option<i64>,
     now: Timestamp,
 }
@@ -172,11 +173,11 @@ fn reconcile(
     let (members, misnamed): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|pod| ordinal(pod).is_some());
-    // Adopt and release pods first.
+    // Step 1. `adoption::claim` decides which pods the set owns. It is unrelated to volume claims.
     let adopt_any = |_: &Pod| true;
-    let claimed = adoption::claim(members, &*set, &selector, adopt_any);
-    if !claimed.actions.is_empty() {
-        return Ok(Plan::of(claimed.actions));
+    let ownership = adoption::claim(members, &*set, &selector, adopt_any);
+    if !ownership.actions.is_empty() {
+        return Ok(Plan::of(ownership.actions));
     }
     let is_deleting =
         set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
@@ -188,8 +189,8 @@ fn reconcile(
         label: REVISION_HASH_LABEL,
         max_name: crate::names::MAX_LABEL,
     };
-    // The field `current` of `Revisions` is the revision of the newest template. A StatefulSet calls
-    // that its *update* revision.
+    // `Revisions` names the revision of `spec.template` `current`. The StatefulSet API names it the
+    // *update* revision, and uses *current* for the revision that a rollout replaces.
     let Revisions {
         current: update,
         old,
@@ -202,6 +203,7 @@ fn reconcile(
             old: vec![placeholder(old_status.current_revision.clone())],
         },
         SyncResult::WritesNeeded(actions) => return Ok(Plan::of(actions)),
+        // Another template's revision has the same name. A higher count gives a different hash.
         SyncResult::Collision => {
             let collision_count = Some(old_status.collision_count.unwrap_or(0) + 1);
             let status = StatefulSetStatus {
@@ -223,7 +225,7 @@ fn reconcile(
         spec,
         current: old.iter().find(is_current).unwrap_or(&update).clone(),
         update,
-        pods: claimed
+        pods: ownership
             .owned
             .into_iter()
             .filter_map(|pod| Some((ordinal(&pod)?, pod)))
@@ -237,10 +239,11 @@ fn reconcile(
         .rfind(|(_, pod)| !is_terminating(pod) && has_revision(pod, &state.current))
         .map(|(ordinal, _)| *ordinal);
     let mut plan = Plan::nothing();
-    // Carry over the recent attempts that the back-off counts.
+    // The back-off counts recent attempts across reconciles, so copy the counts into the new plan.
     plan.counters = backoff::REPLICAS.recent_attempts(context);
     if !is_deleting {
-        // Release the owned pods whose names are not `<set>-<ordinal>`.
+        // Release the owned pods whose names are not `<set>-<ordinal>`. `claim` releases the pods
+        // that the selector does not match, and this selector matches none.
         let adopt_none = |_: &Pod| false;
         let released = adoption::claim(misnamed, &*set, &Selector::nothing(), adopt_none);
         plan.isolate(released.actions);
@@ -252,8 +255,8 @@ fn reconcile(
     }
     let status = status::decide(&state, &mut plan);
     if status != old_status {
-        // If a write of the previous plan was refused, the status is written first, so that the
-        // same failure cannot block it.
+        // The status is normally written last. A write that is refused in every reconcile would
+        // then keep the status from ever being written. So after a refusal, the status goes first.
         let goes_first = !context.last.refused.is_empty();
         plan.push_status(status::write(&set, status), goes_first);
     }

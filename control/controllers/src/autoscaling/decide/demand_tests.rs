@@ -8,10 +8,12 @@
 //! ```
 //!
 //! - The workload is `REPLICAS MIN-MAX`, followed by options. The option `there` sets
-//!   `status.replicas`. `asleep` and `annotated` both mean that the autoscaler scaled the workload
-//!   to zero. `routed` means that an incoming request can scale it up again.
+//!   `status.replicas`. If the autoscaler scaled the workload to zero, a condition (`asleep`) or an
+//!   annotation (`annotated`) says so. `routed` means that a request can scale it up again.
 //! - Each pod is a letter for its state, such as `R` for ready and `U` for unready.
 //! - Each metric is its kind, its target and its values, in thousandths. `-` is a missing value.
+//!   Above, the three pods use 900m, an unknown amount and 903m of CPU, and the second metric
+//!   cannot be read.
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -20,7 +22,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::table_tests::Scenario;
 
 /// The kinds of metric, each with a target of 500m. `value` and `share` are object or external
-/// metrics, with a `Value` and an `AverageValue` target.
+/// metrics. A `value` is compared with its target directly (`Value`). A `share` is first divided by
+/// the number of replicas (`AverageValue`).
 const METRICS: [&str; 7] = [
     "value 500",
     "share 500",
@@ -47,8 +50,14 @@ fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
 }
 
 /// Returns a metric of `kind` whose values are near a random one of `levels`. A `share` metric is a
-/// total, so its level is multiplied by `replicas`.
-fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, replicas: i64) -> String {
+/// total, so its level is multiplied by `share_divisor`.
+fn metric(
+    random: &mut StdRng,
+    kind: &str,
+    levels: &[i64],
+    pods: usize,
+    share_divisor: i64,
+) -> String {
     let level = pick(random, levels);
     let sample = |_| {
         if random.random_bool(0.2) {
@@ -59,7 +68,7 @@ fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, replicas
     };
     match kind {
         "value 500" => format!("{kind} {level}"),
-        "share 500" => format!("{kind} {}", level.saturating_mul(replicas)),
+        "share 500" => format!("{kind} {}", level.saturating_mul(share_divisor)),
         _ => format!("{kind} {}", Vec::from_iter((0..pods).map(sample)).join(" ")),
     }
 }
@@ -78,8 +87,8 @@ fn rules(random: &mut StdRng, selections: &[&str]) -> String {
     choices.map(|choices| pick(random, choices)).join(",")
 }
 
-/// Random earlier recommendations or rescales, each as `REPLICAS@AGE_IN_SECONDS`. `least` is the
-/// lowest number of replicas, which is negative for a scale-down.
+/// Random earlier recommendations or rescales, each as `REPLICAS@AGE_IN_SECONDS`. `REPLICAS` is at
+/// least `least`. In a rescale it is the change in size, so a scale-down has a negative number.
 fn history(random: &mut StdRng, least: i32) -> String {
     let event = |age| {
         random
@@ -127,7 +136,7 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         let workload = workload(random, spec_replicas, status_replicas);
         let pod_count = status_replicas + pick(random, &[0, 0, 1]);
         // The number of replicas among which the total of a `share` metric is divided.
-        let replicas = i64::from(if status_replicas > 0 {
+        let share_divisor = i64::from(if status_replicas > 0 {
             status_replicas
         } else {
             spec_replicas.max(1)
@@ -139,14 +148,14 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         } else {
             pick(random, &METRICS)
         };
-        let mut metrics = vec![metric(random, kind, &ABOVE, pods.len(), replicas)];
+        let mut metrics = vec![metric(random, kind, &ABOVE, pods.len(), share_divisor)];
         // Up to two more metrics have any value, or cannot be read.
         for _ in 0..random.random_range(0..3) {
             let kind = pick(random, &METRICS);
             metrics.push(if random.random_bool(0.2) {
                 format!("{kind} fails")
             } else {
-                metric(random, kind, &ANY, pods.len(), replicas)
+                metric(random, kind, &ANY, pods.len(), share_divisor)
             });
         }
         metrics.shuffle(random);

@@ -5,9 +5,10 @@
 //! above | 4 1-9  | RRRR | cpu 40% 500 600 600 700 | 6    | averageUtilization:60
 //! ```
 //!
-//! Here the target has 4 replicas, and may have 1 to 9. Its four pods are ready, and use 500m to
-//! 700m of CPU, with a target of 40%. The autoscaler must scale to 6, and its status or its Events
-//! must contain the text. The header of `decisions.txt` explains all of the notation.
+//! Here the target, which is the scaled workload, has 4 replicas, and may have 1 to 9. Its four
+//! pods are ready, and use 500m to 700m of CPU. The wanted utilization is 40%. The autoscaler must
+//! scale to 6, and its status or its Events must contain the text. The header of `decisions.txt`
+//! explains all of the notation.
 //!
 //! Each row runs twice: with Resource and Object metrics, and then with ContainerResource and
 //! External metrics (`use_other_sources`).
@@ -206,7 +207,8 @@ fn autoscaler_json(bounds: &str, specs: &[Value], options: &mut RowOptions<'_>) 
     hpa
 }
 
-/// Builds the autoscaler's memory of earlier recommendations and rescales.
+/// Builds the autoscaler's memory of earlier recommendations and rescales. With the option `new`,
+/// it is the memory of an autoscaler that is evaluated for the first time.
 fn initial_memory(spec_replicas: i32, options: &mut RowOptions<'_>) -> Memory {
     let mut memory = Memory::default();
     for (at, replicas) in history(options.take_value("recommended").unwrap_or("")) {
@@ -235,6 +237,7 @@ impl Scenario {
             .unzip();
         let hpa = autoscaler_json(bounds, &specs, &mut options);
         let memory = initial_memory(spec_replicas, &mut options);
+        // The option `there` is the number of pods that exist, if that differs from the spec.
         let scale = Scale {
             spec_replicas,
             status_replicas: options.take_value("there").map_or(spec_replicas, number),
@@ -262,6 +265,7 @@ impl Scenario {
             // Any valid selector selects all pods.
             pods: selector.map(|_| pods),
             readings,
+            // With `routed`, requests to a Service can wake the target from zero replicas.
             services: Vec::from_iter(options.take_flag("routed").then(|| "web".to_owned())),
             is_in_use: false,
             pods_on_lost_nodes: 0,
@@ -288,8 +292,8 @@ impl Scenario {
         let size = match (&decision.rescale, &self.seen.scale) {
             (Some(rescale), _) if !self.is_refused => rescale.to,
             (_, Ok(scale)) if self.memory.draining.is_none() => scale.spec_replicas,
-            // The scale cannot be read, or the target only waits for its last requests before it
-            // scales to zero.
+            // The scale cannot be read, or the target is draining: it will be scaled to zero once
+            // its last requests have finished. The table shows both cases as size 0.
             _ => 0,
         };
         (size, decision)
@@ -311,6 +315,7 @@ fn mismatch(row: &str, use_other_sources: bool) -> Option<String> {
         panic!("a row needs at least five columns: {row}");
     };
     let (size, decision) = Scenario::parse(target, states, metrics, use_other_sources).evaluate(0);
+    // `notes` are the Events, and `loaded` names the pods that a scale-down should delete last.
     let output = format!(
         "{} {:?} loaded:{:?}",
         json!(decision.status()),

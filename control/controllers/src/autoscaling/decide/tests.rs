@@ -126,6 +126,7 @@ fn the_metric_that_proposes_the_most_replicas_wins_and_is_named() {
         now(),
     );
     let rescale = decision.rescale.clone().unwrap();
+    // CPU proposes 3 * 90% / 50%, which rounds up to 6. The queue proposes only 40 / 10 = 4.
     assert_eq!((rescale.from, rescale.to), (3, 6));
     decision.record_rescale(Ok(()));
     assert_eq!(
@@ -150,6 +151,7 @@ event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percenta
         status["currentMetrics"][0]["resource"]["current"],
         json!({"averageUtilization": 90, "averageValue": "900m"})
     );
+    // This is the queue's length of 40 divided among 3 pods, rounded up.
     assert_eq!(
         status["currentMetrics"][1]["external"]["current"],
         json!({"averageValue": "13334m"})
@@ -201,6 +203,7 @@ fn a_size_outside_the_bounds_is_corrected_without_metrics() {
                 .to_owned(),
         )
     };
+    // The bounds of `hpa` are 2 and 10. A size of zero turns autoscaling off.
     assert_eq!(rescale_and_last_line(1), (Some(2), "event FailedRescale: New size: 2; reason: Current number of replicas below Spec.MinReplicas; error: no".to_owned()));
     assert_eq!(rescale_and_last_line(12).0, Some(10));
     assert_eq!(rescale_and_last_line(0), (None, "ScalingActive False ScalingDisabled: scaling is disabled since the replica count of the target is zero".to_owned()));
@@ -281,10 +284,13 @@ fn the_resource_usage_of_an_idle_pod_does_not_prevent_scaling_to_zero() {
     // thousandths), whether a request to a Service can scale the target up from zero, and the
     // proposed size.
     for (metric, usage, queued, has_service, expected) in [
+        // Memory below its target keeps no pod, but a queue that is not empty or is unknown does.
         (memory.clone(), 100, Ok(0), false, 0),
         (memory.clone(), 100, Ok(5000), false, 1),
         (memory.clone(), 100, Err("unknown".to_owned()), false, 1),
+        // A usage of 900 against the target of 500 needs two pods.
         (memory, 900, Ok(0), false, 2),
+        // CPU usage keeps a pod, unless a request can wake the target again.
         (cpu(), 100, Ok(0), false, 1),
         (cpu(), 100, Ok(0), true, 0),
     ] {

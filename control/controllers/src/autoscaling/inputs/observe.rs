@@ -75,8 +75,8 @@ pub async fn observe(
         .as_ref()
         .map_err(Clone::clone)
         .and_then(|selector| {
-            // `selectors` has the pod selectors of all autoscalers. `selection::pods` fails if
-            // another autoscaler selects any of the same pods.
+            // `selection::pods` fails if another autoscaler selects any of the same pods. It finds
+            // those autoscalers in `trie`, an index of the selectors of all autoscalers.
             selectors.lock().insert(name, selector);
             let trie = selectors.lock().trie();
             selection::pods(
@@ -88,16 +88,19 @@ pub async fn observe(
                 &trie,
             )
         });
+    // If requests wait while all pods are on unreachable nodes, the target needs one more pod.
     if observed.hpa.spec.min_replicas == Some(0) {
         let active = observed.pods.iter().flatten().filter(|pod| is_active(pod));
         observed.pods_on_lost_nodes =
             caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
+    // The selector is usable if it is valid, and its pods could be listed without a conflict.
     let usable_selector = match &selector {
         Ok(selector) if observed.pods.is_ok() => Some(selector),
         _ => None,
     };
+    // Let the nodes' reports about these pods' CPU load trigger an early evaluation.
     signals.subscribe_to_cpu_reports(name, &observed.hpa, usable_selector);
     if usable_selector.is_some() {
         observed.services =

@@ -1,5 +1,10 @@
 //! Tests the autoscaler's replica calculation with upstream's cases (`replica_calculator_test.go`),
 //! and with invariants for random measurements. Metric values are in thousandths.
+//!
+//! The expected size is `ceil(pods * usage / target)`, unless the usage is within the tolerance.
+//! For a scale-up, unready pods and pods without metrics count as idle. For a scale-down, pods
+//! without metrics count as on target, or for utilization as using at least their whole request.
+//! The size stays if these assumptions reverse the direction. The expected usage ignores them.
 
 use std::time::Duration;
 
@@ -129,6 +134,7 @@ fn utilization_is_computed_as_in_upstream() {
         Case { what: "a hot pod dampens the scale-up",
             replicas: 3, states: "HRR", usages: &[300, 500, 700], target: 30,
             want_replicas: 4, want_utilization: 60, ..DEFAULT_CASE },
+        // With two idle pods, 40% becomes 13%, which is below the target. So the size stays.
         Case { what: "unready pods are ignored",
             replicas: 3, states: "RUU", usages: &[400, 500, 700], target: 30,
             want_replicas: 3, want_utilization: 40, ..DEFAULT_CASE },
@@ -205,6 +211,7 @@ fn utilization_is_computed_as_in_upstream() {
             replicas: 4, states: "URRR", usages: &[200, 100, 100], target: 300,
             requests: &["1", "1", "2", "2"],
             want_replicas: 2, want_utilization: 6, ..DEFAULT_CASE },
+        // (10 + 10 + 100) / 50 gives 3 pods, but usage below the target must not scale up.
         Case { what: "a surge pod of a rolling update",
             replicas: 2, states: "RRR", usages: &[100, 100], target: 50,
             want_replicas: 2, want_utilization: 10, ..DEFAULT_CASE },

@@ -5,6 +5,9 @@
 //! scales it to one replica. The *drain* is a short wait between falling asleep and stopping the
 //! last pod.
 //!
+//! When the autoscaler scales a Deployment to zero, it annotates the Deployment. Without that
+//! annotation, zero replicas could be a user's choice.
+//!
 //! The autoscaler's metric is the length of a queue, with a target of 10 for each pod.
 //! `Fixture::until` waits for a condition, and returns the seconds that passed.
 
@@ -196,6 +199,7 @@ async fn a_target_that_a_user_scaled_to_zero_stays_at_zero() {
         condition(&fixture.store.snapshot(), "web", "ScalingActive"),
         "False ScalingDisabled"
     );
+    // The autoscaler's only write is the scale to zero at the start.
     assert_eq!(*fixture.api.written_replicas.lock(), [0]);
     fixture.stop().await;
 }
@@ -232,8 +236,8 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
         stored["metadata"]["annotations"]
     );
     // The columns are a label, the indexes in `backup` of the objects that are restored without
-    // their annotations, and the replica counts that the autoscaler then writes. It writes 0 to
-    // restore the Deployment's annotation, which marks the zero as the autoscaler's.
+    // their annotations, and the replica counts that the autoscaler then writes. A 0 is the
+    // write that restores the Deployment's annotation, and a 1 wakes the workload.
     for (what, without_annotations, expected) in [
         ("a backup", &[][..], &[1][..]),
         ("a backup of release 0.4", &[DEPLOYMENT], &[0, 1]),
@@ -281,8 +285,8 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
 #[tokio::test(start_paused = true)]
 async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_wakes() {
     let fixture = start_sleeping_workload("").await;
-    // Each write removes the annotation that marks the zero as the autoscaler's. The autoscaler
-    // restores it by writing 0 replicas again.
+    // Each manual write removes the Deployment's annotation. The autoscaler writes three times: 0
+    // at the start, 0 to restore the annotation a single time, and 1 to wake the workload.
     for _ in 0..100 {
         scale_manually(&fixture, 0).await;
         sleep(Duration::from_secs(1)).await;
@@ -298,9 +302,9 @@ async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_w
 #[tokio::test(start_paused = true)]
 async fn a_pod_on_an_unreachable_node_causes_an_extra_replica() {
     // The columns are the node's Ready condition, the metric's value, whether a request waits, and
-    // the expected replicas. The pod `pinned` was created after its node became unreachable. A
-    // replacement would be placed on that node too, so `pinned` does not cause an extra replica.
-    // Only the pod `woken` does.
+    // the expected replicas. Two pods are on the node. `woken` was there before the node became
+    // unreachable, and so causes an extra replica. `pinned` was placed there afterwards. Its
+    // replacement would be placed on that node too, so `pinned` causes no extra replica.
     for (ready, queue, is_waiting, expected) in [
         ("True", "5", true, 1),
         ("Unknown", "NaN", true, 2),

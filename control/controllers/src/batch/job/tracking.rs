@@ -28,7 +28,8 @@ use super::work::{JobWithPods, uncounted};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// The maximum number of pods that a status lists. That many UIDs take about 20 KB.
+/// The maximum number of pods that a status lists. That many UIDs take about 20 KB. Indexes that
+/// are newly recorded as completed count against this limit too.
 const MAX_LISTED: usize = 500;
 
 /// Returns the Job's status after step 3: listed pods that have lost their finalizer are moved to the counters.
@@ -97,6 +98,8 @@ pub fn track(
                 continue;
             }
             let uid = pod.metadata.uid().to_owned();
+            // Record a success by its index in an indexed Job, and by its UID in any other Job.
+            // Record a failure by its UID, unless the pod's index is invalid (`is_unrecorded`).
             if pods::phase(pod) == "Succeeded" {
                 match state
                     .index(pod)
@@ -132,13 +135,13 @@ fn record_indexes(
     newly_completed: Vec<i32>,
 ) {
     let completions = state.spec.completions.unwrap_or(0);
-    let before = state
+    let stored_indexes = state
         .status
         .completed_indexes
         .as_deref()
         .unwrap_or_default();
     let completed =
-        Indexes::parse(before, completions).union(&newly_completed.into_iter().collect());
+        Indexes::parse(stored_indexes, completions).union(&newly_completed.into_iter().collect());
     status.succeeded = Some(completed.count()).filter(|count| *count > 0);
     status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
     status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
@@ -146,8 +149,8 @@ fn record_indexes(
 
 /// Whether the pod's finalizer may be removed once the pod is listed. The finalizer stays while the
 /// pod runs. With `backoffLimitPerIndex`, it also stays on a failed pod until the replacement
-/// exists, because the replacement copies the failure counts from that pod's annotations. A Job
-/// that has a result or is being deleted waits for neither.
+/// exists, because the replacement copies the failure counts from that pod's annotations. If the
+/// Job has a result or is being deleted, every pod may be released at once.
 fn may_release(
     state: &JobWithPods<'_>,
     tally: &Tally,

@@ -70,7 +70,8 @@ impl Executed {
             Ok(None) => return true,
             Err(failure) => failure,
         };
-        // `apply_one` has turned the harmless cases of a missing object into `Ok(None)`.
+        // This is an update of a deleted object, and later actions may rely on that update. Where a
+        // missing object is harmless, `apply_one` has returned `Ok(None)` instead of the error.
         if attempt.verb != Verb::Create && error.is_not_found() {
             self.was_target_deleted = true;
         } else {
@@ -130,7 +131,7 @@ impl Execution<'_> {
         if executed.has_timed_out {
             return executed;
         }
-        let (_turn, end) = turn.await;
+        let (_permit, end) = turn.await;
         executed.turn_ends = Some(end);
         self.resume(executed, actions).await
     }
@@ -166,7 +167,9 @@ impl Execution<'_> {
         executed
     }
 
-    /// Applies actions in order, and stops at the first refusal. Returns whether all were applied.
+    /// Applies actions in order, and returns whether all were applied. Consecutive creates, deletes
+    /// or pod updates form one run. Any other action is `Batching::Alone`, and is a run by itself.
+    /// After a refusal, no further run starts.
     async fn apply_in_order(&self, actions: Vec<Action>, executed: &mut Executed) -> bool {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
@@ -440,6 +443,7 @@ mod tests {
             events: &mpsc::channel(64).0,
         };
         execution.plan(actions.collect(), None).await;
+        // The refused `m4` is in the third batch, so only three batches are built.
         assert_eq!(built.load(Ordering::Relaxed), 1 + 2 + 4);
     }
 
@@ -547,6 +551,7 @@ mod tests {
     #[test]
     fn large_objects_make_small_batches() {
         // Each case has the size of each object, and the expected number of objects in a batch.
+        // The object that takes the batch past `BATCH_BYTES` (2 MiB) is the batch's last.
         for (bytes, expected) in [(10, 128), (1_000_000, 3), (3_000_000, 1)] {
             let name = "x".repeat(bytes);
             let one = Action::create_later(move || create(&name));

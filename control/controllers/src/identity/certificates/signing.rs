@@ -237,6 +237,7 @@ mod tests {
             (CLIENT, "jane", "", "Denied", "nothing"),
             (CLIENT, "jane", "", "Approved", "issued"),
             ("example.com/own", "jane", "", "Approved", "nothing"),
+            // The request is for a client certificate, which is invalid for this signer.
             (KUBELET_SERVING, "jane", "", "Approved", "Failed"),
             (KUBELET_CLIENT, "jane", "", PENDING, "nothing"),
             (KUBELET_CLIENT, "jane", "nodeclient", PENDING, "Approved"),

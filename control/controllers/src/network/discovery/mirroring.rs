@@ -40,8 +40,8 @@ const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
 
-/// Whether the Service has no selector. The Service `kube-dns` is treated as having one, even if
-/// release 0.3.0 created it without a selector.
+/// Whether the Service has no selector. Release 0.3.0 created the Service `kube-dns` without one.
+/// That Service still selects CoreDNS's pods, so it counts as having a selector.
 fn has_no_selector(service: &Service) -> bool {
     let selector = service
         .spec

@@ -104,14 +104,14 @@ fn reconcile(
             endpoint.hints = distribution.and_then(|distribution| hints(&endpoint, distribution));
             wanted.entry(ports).or_default().push(endpoint);
         }
-        let own = existing.extract_if(.., |slice| {
+        let owned_of_family = existing.extract_if(.., |slice| {
             slice.address_type == family.name() && belongs_to(slice, &service)
         });
         actions.extend(arrange(
             &service,
             family,
             scale_to_zero,
-            &Vec::from_iter(own),
+            &Vec::from_iter(owned_of_family),
             wanted,
         ));
     }
@@ -120,9 +120,10 @@ fn reconcile(
     Ok(Plan::of(actions))
 }
 
-/// Whether the Service owns the slice. An orphaned or restored slice is replaced, because nothing
-/// would delete that slice together with the Service. For a terminating Service this is always
-/// true, since the Service may be orphaning its slices.
+/// Whether the Service owns the slice. A slice may lack the Service's UID among its owners, as
+/// after orphaning or a restore. Nothing would delete that slice together with the Service, so it
+/// is replaced. A terminating Service may be orphaning its slices on purpose, so they all count as
+/// its own.
 fn belongs_to(slice: &EndpointSlice, service: &Service) -> bool {
     let mut owners = slice.metadata.owner_references.iter().flatten();
     service.metadata.deletion_timestamp.is_some()
@@ -187,6 +188,7 @@ fn arrange(
     // Every slice gets all labels of the Service. To save memory, they are copied only when a slice
     // is written.
     let labels = Arc::new(slice_labels(service));
+    // Every slice counts as unused until the loop below finds endpoints with its ports.
     let mut unused: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
     let update =
         |slice: &Arc<EndpointSlice>, ports: Vec<EndpointPort>, endpoints: Vec<Endpoint>| {
@@ -207,7 +209,8 @@ fn arrange(
         unused = others;
         // Steps 1 and 2.
         let (new_contents, rest) = fill_slices(&with_these_ports, endpoints);
-        // Step 3. A Service without endpoints keeps its first empty slice.
+        // Step 3. `needs_empty_slice` is set only for a Service without endpoints. The first slice
+        // then stays as its empty slice, and clears the flag.
         let mut needs_empty_slice = rest.is_empty() && new_contents.iter().all(Vec::is_empty);
         for (slice, contents) in with_these_ports.into_iter().zip(new_contents) {
             if needs_empty_slice {

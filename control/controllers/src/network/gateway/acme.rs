@@ -3,8 +3,8 @@
 //!
 //! A Gateway's Service of type LoadBalancer gets an address from a pool if there is one. Otherwise
 //! it uses the nodes' addresses, where only one Service can have port 80. The built-in Ingress
-//! proxy needs that port too. One Gateway can *share* it with the Ingresses, and the Ingress proxy
-//! then serves both.
+//! proxy needs that port too. A Gateway's Service has the port either *exclusively*, or *shared*
+//! with the Ingresses. On a shared port, the Ingress proxy serves the Gateway as well.
 //!
 //! There are two entry points. The Gateway's reconcile calls [`open_port`]. [`requesters`] lists
 //! the certificates to order, each with the proxy that its challenges reach (`challenge_proxy`).
@@ -35,8 +35,8 @@ const HTTP: u16 = 80;
 /// The reason why no challenge arrives while [`has_port_alone`] is true.
 pub const NOT_SHARED: &str = "a Gateway has port 80 of the nodes, and does not share it yet";
 
-/// An index of the Services that have port 80 on the nodes' addresses. All are listed under one
-/// key, the empty string.
+/// An index of the Services that have port 80 on the nodes' addresses, exclusively or shared. All
+/// are listed under one key, the empty string.
 static WITH_NODES_PORT_80: Index<Service> = Index::new(|service| {
     let has_it = shared_ports::held(service).contains(&caravel_net::Port::tcp(HTTP));
     if has_it {
@@ -58,9 +58,9 @@ fn ingress_proxy_has_port(cluster: &Cluster) -> bool {
     serves_an_ingress || cluster.view::<SharedPortClaims>().0.is_in_use()
 }
 
-/// Whether a Gateway's Service is eligible to share the nodes' port 80, but has not switched to
-/// sharing yet. Until it switches, all traffic to that port goes to the Gateway, so no challenge
-/// reaches the Ingress proxy.
+/// Whether a Gateway's Service may share the nodes' port 80, but still has the port exclusively.
+/// Until the Service switches to sharing, all traffic to that port goes to the Gateway, so no
+/// challenge reaches the Ingress proxy.
 pub fn has_port_alone(cluster: &Cluster) -> bool {
     decoded::<Service, _>(cluster.lookup(&WITH_NODES_PORT_80, None, "")).any(|service| {
         shared_ports::may_share(&service)
@@ -91,9 +91,10 @@ pub fn open_port(
         return false;
     }
     let balancer = context.settings.load_balancer.as_ref();
-    // The port can conflict only if the built-in load balancer uses the nodes' addresses.
-    let uses_node_addresses = balancer.is_some_and(|balancer| balancer.pools.is_empty());
-    if uses_node_addresses && is_port_taken(cluster, gateway) {
+    // The port can conflict only if the built-in load balancer has no pools, and therefore gives
+    // every Service the nodes' addresses.
+    let has_no_pools = balancer.is_some_and(|balancer| balancer.pools.is_empty());
+    if has_no_pools && is_port_taken(cluster, gateway) {
         return true;
     }
     config.ports.push(config::Port {
@@ -189,6 +190,7 @@ fn challenge_proxy(
     let is_tls_on_port_80 = |listener: &spec::Listener| {
         listener.port == HTTP && listener.mode().is_some_and(|mode| mode != Mode::Http)
     };
+    // A Service has exclusive ports only on the nodes' addresses, and not on a pool's address.
     let uses_node_addresses = || {
         let service = cluster.get::<Service>(&service::name(&gateway.name()));
         matches!(service, Ok(Some(service)) if !exclusive_ports(&service).is_empty())

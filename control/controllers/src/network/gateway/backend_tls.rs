@@ -34,7 +34,7 @@ fn oldest_policy(cluster: &Cluster, service: &ObjectName, section: Option<&str>)
             && target.name == service.name
             && target.section_name.as_deref() == section
     };
-    // Look up the policies that refer to the Service in an index.
+    // `wakes` has an index of the objects that refer to each Service. Look up the policies there.
     let mut entries = wakes::search(cluster, KIND, &wakes::term("Service", service));
     entries.retain(|entry| entry.meta.namespace == service.namespace);
     entries.sort_by_key(|entry| entry.meta.created);
@@ -59,6 +59,7 @@ fn resolve(cluster: &Cluster, policy: &Policy, bytes_read: &Cell<usize>) -> Reso
         namespace: &policy.meta.namespace,
         bytes_read,
     };
+    // `InvalidKind` is the reason to report for a reference to anything but a ConfigMap.
     let (ca, bad_reference) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
     let names = || validation.subject_alt_names.iter();
     let has_ca = ca.is_some() || validation.well_known == "System";
@@ -91,7 +92,8 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
     };
     let resolved = resolve(cluster, &policy, &Cell::default());
     let configs = cluster.view::<PublishedConfigs>();
-    // Only one refusal is reported. A conflict comes first, then a missing CA, then a missing port.
+    // Only one reason for not accepting the policy is reported. A conflict overwrites any other
+    // reason, and a missing port is reported only if there is no other reason.
     let mut refusal = None;
     if resolved.tls.is_none() {
         refusal = Some(problem(

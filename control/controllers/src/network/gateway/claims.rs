@@ -5,8 +5,9 @@
 //! *claim* is a hostname, with the revision at which that ConfigMap first listed it. The object's
 //! age cannot be used instead, because a tenant can add a host to an old object.
 //!
-//! A Gateway can share the nodes' ports 80 and 443 with the Ingresses. [`on_shared_ports`] finds
-//! the claim to a host on those ports, and [`first`] finds the earliest of the other claims.
+//! A Gateway can share the nodes' ports 80 and 443 with the Ingresses. The claims on these *shared
+//! ports* are also kept in a second index, `SharedPortClaims`, and [`on_shared_ports`] finds the
+//! winner among them. [`first`] finds the earliest claim that is not decided in that way.
 
 use std::sync::Arc;
 
@@ -91,8 +92,8 @@ impl View for Claims {
 ///
 /// ```text
 /// www.shop.test   counts
-/// *.shop.test     counts, unless all its Gateways have addresses of their own, in which case
-///                 the wildcard takes no traffic from other namespaces
+/// *.shop.test     counts only if one of its Gateways may be on the nodes' addresses; on an
+///                 address of its own, a Gateway takes no traffic from other namespaces
 /// *.test          never counts, because it covers a whole top-level domain
 /// ```
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
@@ -100,19 +101,21 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let shared_ports = cluster.view::<SharedPortClaims>();
     let counts = |claim: &Claim, gateways: &[ObjectName]| {
         let is_wildcard = claim.hostname != host;
-        // If all Gateways of a claim use shared ports, `on_shared_ports` decides who has the host.
-        // Only an exact claim that it does not know still counts here.
-        if (is_wildcard || is_listed_in(&shared_ports, claim))
+        // If all Gateways of a claim use shared ports, leave the claim to `on_shared_ports`. The
+        // exception is a claim to the exact host that `SharedPortClaims` lacks: `on_shared_ports`
+        // cannot see that claim, so it must count here.
+        if (is_wildcard || is_claimed_on_shared_ports(&shared_ports, claim))
             && gateways
                 .iter()
                 .all(|gateway| uses_shared_ports(&shared_ports, gateway))
         {
             return false;
         }
+        // An exact claim counts. A wildcard counts only if it could take other namespaces' traffic.
         !is_wildcard
             || gateways
                 .iter()
-                .any(|gateway| may_share_address(cluster, gateway))
+                .any(|gateway| may_use_node_addresses(cluster, gateway))
     };
     let earliest_claim_to = |hostname: String| {
         let start = Claim {
@@ -137,7 +140,7 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
 }
 
 /// Whether the claiming object also claims this hostname on the shared ports.
-fn is_listed_in(shared_ports: &SharedPortClaims, claim: &Claim) -> bool {
+fn is_claimed_on_shared_ports(shared_ports: &SharedPortClaims, claim: &Claim) -> bool {
     let config_map = name_of(&claim.source);
     let record = shared_ports.0.get(&config_map.name);
     record.is_some_and(|record| record.hosts.contains_key(&claim.hostname))
@@ -151,7 +154,7 @@ fn uses_shared_ports(shared_ports: &SharedPortClaims, gateway: &ObjectName) -> b
 
 /// Whether the Gateway's Service has no address yet, or has been granted ports on the nodes' own
 /// addresses.
-fn may_share_address(cluster: &Cluster, gateway: &ObjectName) -> bool {
+fn may_use_node_addresses(cluster: &Cluster, gateway: &ObjectName) -> bool {
     let Ok(Some(service)) = cluster.get::<Service>(&service::name(gateway)) else {
         return true;
     };
@@ -164,7 +167,8 @@ fn namespaces_of(gateways: &[ObjectName], source: &ObjectName) -> Vec<String> {
     objects.map(|object| object.namespace.clone()).collect()
 }
 
-/// As [`first`], for the claim by which a Gateway serves the host on the ports that it shares with Ingresses.
+/// The revision and the namespaces of the claim that wins the host on the shared ports. Returns
+/// `None` unless the winner is a Gateway or a route.
 pub fn on_shared_ports(
     cluster: &Cluster,
     ingresses: &Table,
@@ -178,7 +182,8 @@ pub fn on_shared_ports(
     if !any_gateway_shares_ports {
         return None;
     }
-    // A claim that names no host matches every host. It counts only if an Ingress claims this host.
+    // A Gateway or route without hostnames matches every host. Such a claim counts only if an
+    // Ingress has named this host and lost it to the claim.
     if claim.is_hostless && ingresses.host_claim(host).is_none() {
         return None;
     }

@@ -113,6 +113,7 @@ impl PublishedConfigs {
         );
         match stored.config {
             Some(Config::Gateway(gateway)) => add_to_sum(&mut self.gateways, gateway.name, sign),
+            // A closed route only fails requests, so it counts only toward its budget.
             Some(Config::Route(route)) if route.is_closed => {}
             Some(Config::Route(route)) => {
                 let parents = route.parents.iter().map(|parent| &parent.gateway);
@@ -182,6 +183,7 @@ pub fn name_of(key: &ObjectName) -> ObjectName {
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
     let prefix = format!("{}.{}", kind.to_ascii_lowercase(), key.namespace);
     let readable = format!("{prefix}.{name}");
+    // `dns_subdomain` lists why a name is invalid. If it is, use a digest of the object's name.
     if names::dns_subdomain(&readable).is_empty() {
         ObjectName::new(NAMESPACE, readable)
     } else {
@@ -208,7 +210,8 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
         BUDGET
     };
     let stored = entry.as_ref().and_then(StoredConfig::of);
-    let own_cost = stored
+    // The new config replaces the stored one, so the stored one's cost does not count as used.
+    let replaced_cost = stored
         .filter(|stored| stored.account() == account)
         .map_or(0, |stored| stored.cost);
     let used = cluster
@@ -216,7 +219,7 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
         .costs
         .get(&account)
         .copied();
-    let cost_of_others = used.unwrap_or(0).saturating_sub(own_cost);
+    let cost_of_others = used.unwrap_or(0).saturating_sub(replaced_cost);
     if budget::size(config, json_len) > MAX_JSON {
         Err(problem(
             "BudgetExceeded",
@@ -266,7 +269,8 @@ pub fn publish(
 ) -> Result<Option<Action>, Undecodable> {
     let name = name_of(key);
     let stored = cluster.get::<ConfigMap>(&name)?;
-    let is_own = |config_map: &&ConfigMap| {
+    // A ConfigMap without this controller's label is not deleted.
+    let has_own_label = |config_map: &&ConfigMap| {
         config_map
             .metadata
             .labels
@@ -274,7 +278,7 @@ pub fn publish(
             .any(|all| all.contains_key(LABEL))
     };
     let Some((config, shared)) = config else {
-        return Ok(stored.as_deref().filter(is_own).map(Action::delete));
+        return Ok(stored.as_deref().filter(has_own_label).map(Action::delete));
     };
     let mut data = BTreeMap::from([
         (SOURCE.to_owned(), key.to_string()),

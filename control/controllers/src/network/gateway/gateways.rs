@@ -48,8 +48,8 @@ pub fn reconcile(
         plan.actions.extend(service::remove(cluster, name)?);
         return Ok(plan);
     };
-    // Step 1. The referrer resolves the Gateway's references to certificates. It limits the bytes
-    // that this reconcile reads.
+    // Step 1: resolve the listeners. A `Referrer` reads the certificates that the Gateway refers
+    // to, and limits the bytes that this reconcile reads.
     let referrer = Referrer {
         cluster,
         kind: Kind::Gateway,
@@ -74,21 +74,22 @@ pub fn reconcile(
     let is_port_80_taken = acme::open_port(cluster, &gateway, &service, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
     // On the nodes' ports 80 and 443, the Gateway competes with Ingresses for hostnames.
-    // `shared` lists which of these ports and which hostnames the Gateway uses. `conflict` is a
-    // condition that names the hostnames that Ingresses serve instead.
-    let shared = sharing::of_gateway(cluster, &service, &config);
-    let conflict = sharing::conflict(cluster, &shared);
+    // `host_conflict` is a condition that names the hostnames that Ingresses serve instead.
+    let shared_ports_and_hosts = sharing::of_gateway(cluster, &service, &config);
+    let host_conflict = sharing::conflict(cluster, &shared_ports_and_hosts);
     let config = Config::Gateway(config);
     // Step 3: check the spec, and then the size of the config.
     let mut refusal = check_spec(&gateway.spec, &listeners);
     if refusal.is_none() {
         // The config is refused if it is too large, or exceeds its namespace's size budget.
         refusal = configs::admit(cluster, &key, &config).err();
-        if refusal.is_some() || is_port_80_taken || conflict.is_some() {
-            // Other objects can resolve each of these problems, so requeue the Gateway.
+        if refusal.is_some() || is_port_80_taken || host_conflict.is_some() {
+            // Each of these problems can end without a change to the Gateway, when another object
+            // frees the budget, the port or the hostname. So check again later.
             plan.again(time::after(context.now, configs::RETRY_SECONDS));
         }
     }
+    // `Programmed` is False if the Gateway is refused, or else if its Service has a problem.
     let invalid = refusal
         .as_ref()
         .map(|refusal| problem("Invalid", &refusal.message));
@@ -101,7 +102,7 @@ pub fn reconcile(
         let unresolved = client_certificate.as_ref().err();
         conditions.push(Condition::true_unless("ResolvedRefs", unresolved));
     }
-    conditions.extend(conflict);
+    conditions.extend(host_conflict);
     let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
     let published = cluster.view::<PublishedConfigs>();
     let status_of = |listener| {
@@ -120,7 +121,9 @@ pub fn reconcile(
     });
     // Step 4. The Service is written last, because a failed write skips all later writes. If a
     // quota rejects the Service, the status must still be written to report that.
-    let to_publish = refusal.is_none().then_some((&config, &shared));
+    let to_publish = refusal
+        .is_none()
+        .then_some((&config, &shared_ports_and_hosts));
     plan.actions
         .extend(configs::publish(cluster, &key, to_publish)?);
     plan.actions
@@ -187,6 +190,7 @@ fn build_config(
         let port = ports.entry(spec.port).or_default();
         port.port = spec.port;
         port.node_port = service.node_port(spec.port).unwrap_or(0);
+        // The CAs for client certificates are set per port, so one listener's value is enough.
         if port.client_ca.is_none() {
             port.client_ca.clone_from(&listener.client_ca);
         }

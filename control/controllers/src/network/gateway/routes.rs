@@ -61,7 +61,8 @@ pub fn reconcile(
     let host_conflict = sharing::conflict(cluster, &host_claims);
 
     // 3. Refuse the route if it exceeds its namespace's memory budget in the proxies, or is
-    // invalid. The budget comes first, because it limits the regular expressions to compile.
+    // invalid. Validation compiles the route's regular expressions. The budget is checked first, so
+    // that a route cannot make the controller compile any amount of them.
     let config = Config::Route(resolved);
     let mut refusal = None;
     if is_attached {
@@ -69,14 +70,16 @@ pub fn reconcile(
     }
     let is_over_budget = refusal.is_some();
     if is_over_budget || host_conflict.is_some() {
-        // Other objects can free the budget or the hostname without enqueuing this route.
+        // A change to another object can free the budget or the hostname, but does not enqueue this
+        // route. So the route is reconciled again after a delay.
         plan.again(time::after(context.now, configs::RETRY_SECONDS));
     }
     if is_attached && !is_over_budget {
         refusal = compile_error(&config);
     }
 
-    // 4. Choose the config to publish, if any.
+    // 4. Choose the config to publish, if any. A refused route is replaced by a stub that only
+    // fails requests (see `closed_form`), provided that the stub fits the budget.
     let published = match &mut refusal {
         Some(refusal) => {
             // A refused route keeps the hostnames that it already had, but claims no new ones.
@@ -192,7 +195,7 @@ struct Resolver<'a> {
     referrer: Referrer<'a>,
     services: Vec<config::Service>,
     /// The earlier results of [`Self::service_position`].
-    known: Vec<(Reference, Option<usize>)>,
+    cached_positions: Vec<(Reference, Option<usize>)>,
     /// The first reference that could not be resolved.
     unresolved: Option<Problem>,
     /// The first feature that is not supported.
@@ -204,7 +207,7 @@ impl<'a> Resolver<'a> {
         Self {
             referrer,
             services: Vec::new(),
-            known: Vec::new(),
+            cached_positions: Vec::new(),
             unresolved: None,
             unsupported: None,
         }
@@ -273,6 +276,8 @@ impl<'a> Resolver<'a> {
                 let service = self.service_position(&reference)?;
                 Some(Filter::Mirror { service, share })
             }
+            // An unsupported filter makes its requests fail. An `ExtensionRef` filter refers to an
+            // object, so it is also reported as an unresolved reference.
             Err(why) => {
                 if filter["type"] == "ExtensionRef" {
                     self.unresolved.get_or_insert(problem("InvalidKind", &why));
@@ -288,11 +293,15 @@ impl<'a> Resolver<'a> {
 
     /// Returns the position of a backend in `services`, or `None` if it must get no requests.
     fn service_position(&mut self, reference: &Reference) -> Option<usize> {
-        if let Some((_, position)) = self.known.iter().find(|(known, _)| known == reference) {
+        if let Some((_, position)) = self
+            .cached_positions
+            .iter()
+            .find(|(known, _)| known == reference)
+        {
             return *position;
         }
         let position = self.add_service(reference);
-        self.known.push((reference.clone(), position));
+        self.cached_positions.push((reference.clone(), position));
         position
     }
 

@@ -32,8 +32,9 @@ use crate::cluster::Cluster;
 use crate::network::ingress_routes::IngressRoutes;
 use crate::network::shared_ports::SharedPortClaims;
 
-/// The maximum number of claims of one object. Upstream's CRDs allow a route 16 hostnames. It can
-/// also inherit those of 64 listeners from each of two Gateways, one for each port.
+/// The maximum number of claims of one object: 16 + 2 * 64. Upstream's CRDs allow a route 16
+/// hostnames. A route can also inherit the hostnames of 64 listeners from each of two Gateways, one
+/// on port 80 and one on port 443.
 const MAX_HOSTNAMES: usize = 144;
 
 /// Computes a Gateway's claims and its shared ports. A listener with an exact hostname claims that
@@ -46,8 +47,9 @@ pub fn of_gateway(
     gateway: &config::Gateway,
 ) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
-    // `held` has those of the ports 80 and 443 that the Gateway's Service uses on the nodes.
-    // `shared` has the ports that the Service actually shares with Ingresses.
+    // The Gateway's Service *holds* port 80 or 443 if it uses that port on the nodes, either alone
+    // or shared with Ingresses. Hosts are claimed on every held port. Only the shared ports are
+    // listed in `record.ports`.
     let (held, shared) = (service.held_ports(), service.shared_ports());
     let mut record = Record::default();
     for port in &gateway.ports {
@@ -150,17 +152,20 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewaySe
     let records = cluster.view::<SharedPortClaims>();
     let ingress_routes = cluster.view::<IngressRoutes>();
     let mut claims = records.0.claims(name);
-    // This is the earliest claim to the hostname by a Gateway or route of the same namespace.
-    let sibling = claims.find(|claim| claim.source.namespace == key.namespace);
+    // This is the earliest claim to the hostname by a Gateway or route of the same namespace. Its
+    // field `revision` holds its rank.
+    let same_namespace_claim = claims.find(|claim| claim.source.namespace == key.namespace);
     let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
     let next_revision = cluster.revision().0 + 1;
     let wildcard_suffix = name.strip_prefix('*');
     let ingress_claim = ingress_routes.0.host_claim(name);
     let own_rank = match (wildcard_suffix, ingress_claim) {
-        // An upgrade must not take a host away from a Gateway. `FIRST` precedes all other ranks.
+        // Since before Caravel was upgraded, this Gateway has had the port to itself. It must not
+        // lose a host when the port becomes shared, so the claim gets the lowest rank, `FIRST`.
         _ if service.has_port_alone() && predates_records(cluster, key) => FIRST,
         // A wildcard must not reserve a top-level domain, as `*.com` would, or a domain that other
-        // tenants use. With `YIELDING` added, it loses every matching host that an Ingress names.
+        // tenants use. `YIELDING` is a huge offset, which ranks the wildcard behind every Ingress
+        // that names a matching host.
         (Some(suffix), _) if is_top_level(suffix) => YIELDING + next_revision,
         (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => {
             YIELDING + next_revision
@@ -174,7 +179,7 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewaySe
         },
         _ => next_revision,
     };
-    sibling.map_or(own_rank, |claim| claim.revision.min(own_rank))
+    same_namespace_claim.map_or(own_rank, |claim| claim.revision.min(own_rank))
 }
 
 /// Whether release 0.4.0 wrote the object's ConfigMap, which then has no `Record`. In that release,

@@ -152,6 +152,8 @@ impl World {
         decide(&CONTROLLER, &self.store.snapshot(), &key, &settings).actions
     }
 
+    /// Passes the changes since the last call to the controller's event handlers (`wakes`), and
+    /// returns the keys that they enqueue.
     fn take_woken_keys(&mut self) -> BTreeSet<ObjectName> {
         let before = std::mem::replace(&mut self.dispatched, self.store.snapshot());
         let (cluster, mut keys) = (Cluster::from(self.dispatched.clone()), BTreeSet::new());
@@ -294,6 +296,7 @@ async fn a_route_is_reconciled_when_its_namespace_or_gateway_class_changes() {
             json!({"spec": {"controllerName": "example.com/other"}}),
         )
         .await;
+    // The class now belongs to another controller, so this one removes what it wrote.
     assert_eq!(world.reasons(), "");
     assert_eq!(world.get("Service infra public-caravel"), Value::Null);
     assert_eq!(
@@ -328,6 +331,7 @@ async fn over_budget_and_unsupported_routes_report_the_reason_and_fail_closed() 
     world
         .route("a.test", json!([{"filters": [{"type": "ExternalAuth"}]}]))
         .await;
+    // With an unsupported filter, the route is still accepted, and a third condition reports it.
     assert_eq!(world.reasons(), "Accepted ResolvedRefs UnsupportedValue");
     assert_eq!(
         world.served()["rules"][0]["filters"],
@@ -344,6 +348,7 @@ async fn a_tenant_cannot_give_its_gateway_another_node_port_or_other_endpoints()
     service["spec"]["ports"][0]["nodePort"] = 6443.into();
     service["spec"]["ipFamilies"] = json!(["IPv4"]);
     world.put(id, service).await;
+    // The controller undoes the tenant's node port, and below recreates the deleted EndpointSlice.
     assert_eq!(world.get(id)["spec"]["ports"][0]["nodePort"], Value::Null);
     let config = world.get("ConfigMap kube-system gateway.infra.public");
     assert!(!config["data"].to_string().contains("6443"), "{config}");
@@ -440,6 +445,7 @@ async fn a_host_belongs_to_the_object_that_named_it_first_and_not_to_the_oldest(
     }
     world.route("a.test", json!([{}])).await;
     let first = super::claims::first(&world.store.snapshot().into(), "a.test");
+    // A route's claim is held by both its Gateway's namespace and its own.
     assert_eq!(first.unwrap().1, ["infra", "shop"]);
 }
 

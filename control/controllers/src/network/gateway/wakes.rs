@@ -60,7 +60,8 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 /// Namespace//shop   Gateway/shop/public   Service/data/api   grant/data/HTTPRoute/shop
 /// ```
 ///
-/// The ReferenceGrant in `data` that allows this backend has the last term too.
+/// The first term has `//` because a Namespace is itself in no namespace. The ReferenceGrant in
+/// `data` that allows this backend has the last term too.
 fn terms(entry: &Arc<Entry>) -> Vec<String> {
     let object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
     let (spec, own_namespace) = (&object["spec"], entry.meta.namespace.as_str());
@@ -152,6 +153,7 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
     };
     let (cluster, name) = (changed.cluster, changed.name());
     let mut keys = vec![kind.key(&name)];
+    // The same UID and generation mean that only the status or the metadata has changed.
     let [before, after] = entries_before_and_after(changed)
         .map(|entry| entry.map(|entry| (&entry.meta.uid, entry.meta.generation)));
     if before == after {
@@ -230,6 +232,7 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !keys.is_empty() && !fields_changed(changed, type_and_ports) {
         keys.clear();
     }
+    // `shared_ports::held` returns which of the nodes' ports 80 and 443 the Service has.
     let gateways = of_owned(changed);
     if !gateways.is_empty() && fields_changed(changed, shared_ports::held) {
         for (_, gateway) in gateways.iter().filter_map(Kind::of_key) {
@@ -243,6 +246,7 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Wakes the Gateways and routes that compete with the Ingress for a host that was added to the
 /// Ingress or removed from it.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // These are the hostnames that Gateways and routes claim on ports shared with the Ingresses.
     let port_claims = changed.cluster.view::<SharedPortClaims>();
     if port_claims.0.is_empty() {
         return Vec::new();

@@ -27,8 +27,9 @@ const MAX_NODES: usize = 32;
 const HANDOVER_SECONDS: i64 = 5;
 const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
 
-/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest
-/// first. `has_ingress` says whether the Ingress proxy needs ports 80 and 443.
+/// Returns an outcome for each request, in the same order. A request is one Service with the ports
+/// and addresses that it wants, and the oldest comes first. `has_ingress` says whether the Ingress
+/// proxy needs ports 80 and 443.
 ///
 /// In a first pass, every Service keeps the ports that its status already lists, so that not even
 /// an older Service can take them. In a second pass, each Service gets either all of its remaining
@@ -52,6 +53,7 @@ pub(super) fn assign(
     let can_share = proxy_has_ports && usable.iter().all(|node| node.shares_ports);
     let mut outcomes = Vec::new();
     for (request, kept) in requests.iter().zip(kept_by_request) {
+        // Only a Gateway's Service has `shareable` ports. It may share those that are still free.
         let newly_shared = if can_share {
             &request.shareable - &assigned.shared
         } else {
@@ -59,6 +61,7 @@ pub(super) fn assign(
         };
         let mut missing_ports = request.ports.iter().filter(|port| !kept.contains(port));
         let conflict = missing_ports.find_map(|port| {
+            // A Service cannot have a port of the proxy, except by sharing it.
             let is_for_ingresses =
                 proxy_has_ports && INGRESS_PORTS.contains(port) && !newly_shared.contains(port);
             assigned.conflict(config, request, *port, is_for_ingresses)
@@ -159,9 +162,9 @@ impl AssignedPorts {
 /// Until then, returns the time at which the handover ends.
 ///
 /// ```text
-///        a Gateway has port 80 alone     ports: 80   shared: none
-/// 0 s    the first Ingress is created    ports: 80   shared: 80
-/// 5 s    the handover ends               ports: none shared: 80
+///        a Gateway has port 80 alone     translated: 80     shared: none
+/// 0 s    the first Ingress is created    translated: 80     shared: 80
+/// 5 s    the handover ends               translated: none   shared: 80
 /// ```
 pub(super) fn hand_over(
     request: &Request,
@@ -209,7 +212,8 @@ fn is_own_node_port(request: &Request, port: Port) -> bool {
 fn choose_addresses(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
     match &request.requested {
         Err(why) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
-        // The Service requests the address that the Ingresses have from the load balancer pool.
+        // The Ingresses have an address from the load balancer pool, and a Gateway's Service asks
+        // for that same address. The Service gets it in place of the nodes' addresses.
         Ok(requested) if request.is_at_ingress_address => Outcome {
             mode: Mode::Nodes,
             addresses: requested.clone(),

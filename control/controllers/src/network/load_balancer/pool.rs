@@ -3,7 +3,7 @@
 //!
 //! A `Request` is one Service with its IP families, its ports and the addresses that it asks for.
 //! An `Outcome` has the addresses that the Service gets. `balancer::addresses` returns those that
-//! the Service's status lists now.
+//! the Service's status lists now, and `Mode::of` says whether they are from a pool or of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -74,7 +74,8 @@ pub(super) fn assign(
     // their addresses. Otherwise a node could take a Service's address away by reporting it as its
     // own.
     allocator.reserved.extend(of_nodes.chain(foreign));
-    // An address that a Service is giving up becomes free only once no status lists it.
+    // A Service that gives up an address still lists it until its status is written. Reserve such
+    // an address, or two Services could list it at the same time.
     let listed = requests
         .iter()
         .flat_map(|request| balancer::addresses(&request.service));
@@ -128,6 +129,7 @@ impl<'a> Allocator<'a> {
         }
         Outcome {
             mode: Mode::Pool,
+            // These two sets of ports are for Services that do not get an address of their own.
             translated: BTreeSet::new(),
             shared: BTreeSet::new(),
             addresses,
@@ -249,6 +251,7 @@ fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Op
     if let Some(names) = (request.endpoint_nodes.as_ref()).filter(|names| !names.is_empty()) {
         candidates.retain(|node| names.contains(&node.name));
     }
+    // Either no node on the segment has an endpoint, or a label excludes all remaining nodes.
     let why = if candidates.is_empty() {
         has_segment.then(|| format!(
             "externalTrafficPolicy is Local, and no node on the network segment of {address} has an endpoint"

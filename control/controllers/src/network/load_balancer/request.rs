@@ -52,8 +52,9 @@ pub(super) struct Outcome {
     /// Whether the Service uses the nodes' addresses, or addresses from the pool.
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
-    /// The ports that the Service has exclusively on the nodes' addresses. The Service keeps these
-    /// ports even while no node can serve it.
+    /// The ports that the Service has exclusively on the nodes' addresses, where NAT rules
+    /// translate them to its endpoints. The Service keeps these ports even while no node can serve
+    /// it.
     pub translated: BTreeSet<Port>,
     /// The ports on which the proxy serves the Service together with the Ingresses. The Service
     /// keeps these ports too while no node can serve it.
@@ -82,7 +83,8 @@ impl Request {
         let ports = BTreeSet::from_iter(Port::of_service(&service));
         let ingress_ports: BTreeSet<Port> = INGRESS_PORTS.into();
         let mut shareable: BTreeSet<Port> = ports.intersection(&ingress_ports).copied().collect();
-        // A Service with source ranges cannot share, because a shared port would not enforce them.
+        // Only a Service with the annotation for sharing may share. It must also have no source
+        // ranges, because a shared port would not enforce them.
         if !shareable.is_empty() && !shared_ports::may_share(&service) {
             shareable.clear();
         }
@@ -92,7 +94,7 @@ impl Request {
         let is_at_ingress_address =
             shareable == ports && !addresses.is_empty() && addresses.iter().all(is_ingress_address);
         // A shared port is open on all addresses of the Ingresses. A Gateway that requests some
-        // other specific address therefore cannot share.
+        // other address would be reachable where it did not ask to be, so it cannot share.
         if !addresses.is_empty() && !is_at_ingress_address {
             shareable.clear();
         }

@@ -68,6 +68,7 @@ pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Actio
         "MetalLB has an address pool, so this Service is left to it. For the built-in load balancer, create the Service again with loadBalancerClass: {CLASS}"
     );
     let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
+    // `CONTEST_SECONDS` also serves as the age up to which a Service counts as new.
     let is_new = now < time::after(created, CONTEST_SECONDS);
     let is_due = (is_new || is_managed(service)) && !is_foreign(service);
     is_due.then_some(Action::Emit(event))
@@ -81,9 +82,9 @@ pub(super) fn is_foreign(service: &Service) -> bool {
 
 /// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
 ///
-/// The annotation is ignored for a Service that is served on the nodes' own addresses. Otherwise a
-/// tenant could forge the annotation, and keep those addresses while this controller no longer
-/// checks the Service's ports.
+/// The annotation is ignored for a Service that is served on the nodes' own addresses. A tenant
+/// could otherwise forge the annotation. This controller would then stop checking the Service's
+/// ports, although the Service would keep the nodes' addresses.
 pub(super) fn is_of_metallb(service: &Service) -> bool {
     let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
     metallb::has_assigned(service) && !is_on_nodes
@@ -98,6 +99,8 @@ pub(super) fn contested_until(
     has_metallb_crd: bool,
 ) -> Option<Timestamp> {
     let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
+    // The status is cleared, but the condition still has the outcome's addresses and ports.
+    // (`balancer::addresses` then reads the condition, and `translated` is the exclusive ports.)
     let is_unchanged = balancer::ingress(service).is_empty()
         && balancer::addresses(service).eq(outcome.addresses.iter().copied())
         && balancer::exclusive_ports(service) == outcome.translated
@@ -132,13 +135,13 @@ fn set_addresses(service: &mut Service, ingress: Vec<LoadBalancerIngress>) {
 
 /// Stops managing a Service: removes the condition and the finalizer. It also removes the
 /// addresses, unless another controller has taken them over.
-pub(super) fn release(service: &Service, has_metallb: bool) -> Vec<Action> {
+pub(super) fn release(service: &Service, has_metallb_pool: bool) -> Vec<Action> {
     if !is_managed(service) {
         return Vec::new();
     }
-    // Replaced addresses always stay. Addresses that MetalLB has merely adopted stay only while
-    // MetalLB has a pool (`has_metallb`).
-    let keeps_addresses = is_foreign(service) && (has_metallb || !is_as_written(service));
+    // Addresses that another controller wrote always stay. If MetalLB has adopted the addresses
+    // that this controller wrote, they stay only while MetalLB has an address pool.
+    let keeps_addresses = is_foreign(service) && (has_metallb_pool || !is_as_written(service));
     let mut new = stripped(service);
     if !keeps_addresses {
         set_addresses(&mut new, Vec::new());

@@ -137,6 +137,7 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
         // An Ingress reserves ports 80 and 443, but takes no port from a Service that has it.
         (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
         (vec![held("a"), ingress.clone()], "a: 1 2"),
+        // This Service's condition lists only port 80, so the Service does not have port 443 yet.
         (vec![holding(plain("a", 443), "NodeAddresses", "192.0.2.1", "192.0.2.1"), ingress], "a: PortInUse"),
         // With the policy `Local`, the nodes with an endpoint are listed, or all if none has one.
         (vec![local()], "a: 1 2"),
@@ -238,7 +239,8 @@ async fn services_of_other_controllers_are_left_to_them() {
     let cases = [
         (Some(NO_POOL), vec![class("example.com/other")], ""),
         (Some(NO_POOL), vec![foreign], ""),
-        // Another controller has replaced the address. The Service is released, and keeps it.
+        // Another controller has replaced the address. This controller stops managing the Service,
+        // and leaves the new address in the status.
         (Some(NO_POOL), vec![held("192.0.2.17")], "a: 17"),
         // A disabled load balancer writes only to the Services that it used to manage.
         (DISABLED, vec![plain()], ""),
@@ -261,7 +263,7 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
     let held = |ip| holding(plain("a"), "PoolAddress", ip, ip);
     // Another controller has cleared the addresses that were written at the time `written`. They
-    // are restored only after a delay, which is longer if MetalLB is installed.
+    // are restored 10 seconds after that time, or 5 minutes after it if MetalLB is installed.
     let cleared = |ip, written: &str| {
         let mut service = held(ip);
         service["status"]["loadBalancer"] = json!({});
@@ -282,13 +284,13 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     #[rustfmt::skip] // a table
     let cases = [
         // The columns are the Services, the writes while MetalLB has no pool, and the writes while
-        // it has one.
+        // it has one. In a write, `metallb` is the value of MetalLB's annotation.
         (vec![plain("a")], "a: 10", ""),
         (vec![held(first)], "", ""),
         // Cleared addresses are restored after the delay, and stay reserved until then.
         (vec![cleared(second, "2025-01-01T00:00:00Z")], "a: 11", "a: 11"),
         (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
-        // MetalLB has assigned an address. It keeps the Service only while it has a pool.
+        // MetalLB has assigned an address. MetalLB keeps the Service only while it has a pool.
         (vec![assigned_by_metallb(held(first), other)], "a: 10", "a: 77 metallb"),
         (vec![assigned_by_metallb(held(first), first)], "", "a: 10 metallb"),
         (vec![assigned_by_metallb(plain("a"), other)], "a: 10", ""),
@@ -297,7 +299,7 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
         // `controller` is MetalLB's field manager. Any other load balancer keeps the Service.
         (vec![written_by(assigned_by_metallb(plain("a"), other), "controller")], "a: 10", ""),
         (vec![written_by(assigned_by_metallb(plain("a"), other), "kube-vip")], "", ""),
-        // A `loadBalancerClass` decides alone.
+        // A Service with a `loadBalancerClass` belongs to that class, whatever MetalLB does.
         (vec![assigned_by_metallb(class("example.com/other"), other)], "", ""),
         (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
     ];
@@ -427,7 +429,7 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         (NO_POOL, vec![ingress(), just_shared], vec![both]),
         (NO_POOL, vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
         (NO_POOL, vec![ingress(), with_ports(requesting("192.0.2.1"), exclusive)], vec![exclusive]),
-        // The last Ingress has been deleted.
+        // The last Ingress has been deleted. While port 80 is shared, the proxy keeps 443 too.
         (NO_POOL, vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, no_ports]),
         // A Service with source ranges cannot share, but keeps an exclusive port.
         (NO_POOL, vec![ingress(), with_ports(with_source_ranges(), shared)], vec![no_ports]),
@@ -455,7 +457,7 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
             message.split_once(". ")?.1.split("Warning").next()
         });
         assert_eq!(Vec::from_iter(ports), expected, "row {row}");
-        // Only the change from exclusive to shared needs a later reconcile.
+        // A port that is both exclusive and shared sets a timer, to end the exclusive use.
         assert_eq!(plan.again_at.is_some(), expected == [both], "row {row}");
     }
 }

@@ -70,7 +70,8 @@ impl Allocated {
     /// The first and the last address of each unallocated interval.
     fn gaps(&self, family: Family) -> Vec<(u128, u128)> {
         let mut gaps = Vec::new();
-        // The number of allocated ranges that contain the address `from`.
+        // The sum of the steps so far, which is the number of allocated ranges that contain the
+        // address `from`. While it is 0, the addresses up to the next step are a gap.
         let mut covering = 0;
         let mut from = 0;
         for (&(_, address), step) in self.steps.range((family, 0)..=(family, u128::MAX)) {

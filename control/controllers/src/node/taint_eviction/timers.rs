@@ -59,8 +59,9 @@ pub fn schedule_and_get_time_left(
     let left_by_taint_timers = left_per_taint.min().unwrap_or_default();
     let elapsed = run_timer("pod");
 
-    // The time for which the pod's timer ran under earlier leaders is read from the mark only once.
-    // Later, the mark's age would include `elapsed`.
+    // `elapsed` covers only this leader's time. The time under earlier leaders is the mark's age at
+    // the first reconcile, and is remembered from then on. Reading the mark again would count this
+    // leader's time twice.
     let inherited_name = format!("{uid} inherited");
     let inherited_seconds =
         recall_seconds(context, &inherited_name).unwrap_or_else(|| marked_for(pod, now));
@@ -79,8 +80,8 @@ pub fn schedule_and_get_time_left(
     left_by_taint_timers.min(left_by_pod_timer)
 }
 
-/// Passes a number of seconds on to the next reconcile. A plan's counters outlive the reconcile, so
-/// the number is stored as a count of attempts.
+/// Passes a number of seconds on to the next reconcile. `plan.counters` is meant for counting
+/// attempts. It is used here because the next reconcile gets those counts back.
 fn remember_seconds(plan: &mut Plan, name: String, seconds: u64, now: Timestamp) {
     let times = u32::try_from(seconds).unwrap_or(u32::MAX);
     plan.counters.insert(name, Attempts { times, last: now });
@@ -101,7 +102,8 @@ pub fn is_marked(pod: &Entry) -> bool {
 /// Seconds since an earlier leader started the pod's timer.
 fn marked_for(pod: &Pod, now: Timestamp) -> u64 {
     let since = pods::condition(pod, CONDITION).and_then(|mark| mark.last_transition_time.as_ref());
-    // Both times are rounded down, so subtract a second to ensure that no eviction is early.
+    // Both times are rounded down to seconds, so their difference can be up to a second too large.
+    // Subtract that second, so that no eviction is early.
     let seconds = since.map_or(0, |since| now.as_second() - since.0.as_second() - 1);
     u64::try_from(seconds).unwrap_or(0)
 }
@@ -194,6 +196,7 @@ mod tests {
     fn the_condition_that_a_release_stored_is_still_read() {
         let released = include_str!("../../../../../tests/upgrade/timers/pod.json");
         let pod = serde_json::from_str(released).unwrap();
+        // The stored mark is 21 s old, and `marked_for` subtracts a second.
         assert_eq!(marked_for(&pod, crate::testing::now()), 20);
     }
 
@@ -208,6 +211,8 @@ mod tests {
             "status pod a/p; delete pod a/p; ",
             "status pod a/p; again at 01:10Z; ",
         );
+        // The pod tolerates `a` and `b` for 30 s, so 10 s are left after 20 s. A mark from 00:39
+        // also counts as 20 s, because `marked_for` subtracts a second.
         for (label, status, steps, expected) in [
             (
                 "the value changes",

@@ -186,6 +186,7 @@ async fn a_disrupted_pod_is_unhealthy_for_two_minutes() {
         "bare bare bare!",
     )
     .await;
+    // Only `p1` is healthy. Its eviction has expired without a deletion, which causes the Event.
     assert_eq!(status(&plan)["disruptedPods"], json!({"p0": recent}));
     assert_eq!(
         (counts(&plan), &*reasons(&plan)),

@@ -1,6 +1,6 @@
 //! Tests when a volume is attached and detached. Each case expects the first word of each step of
 //! the reconcile: `create` and `delete` of a VolumeAttachment, a `status` update, an `event`, and
-//! `again` for a requeue.
+//! `again` for a requeue. The reconciled node is always `n1`, and the PersistentVolume is `v`.
 
 use caravel_api::csi::attachment_name;
 
@@ -78,9 +78,9 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let (rwo_pod, attached) = (|| pod("ReadWriteOnce"), || attachment("n1", ATTACHED));
     let needs_no_attach = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
-    // The Lease of `n1`, with an annotation that says that the node has lost its right to use
-    // `volume`. The annotation no longer applies once the node renews the Lease, which sets
-    // `holderIdentity`.
+    // The Lease of `n1` with a revocation: an annotation that says that the node has lost its right
+    // to use `volume`. A `spec` with `holderIdentity` means that the node has since renewed the
+    // Lease, which ends the revocation. Any other `spec` leaves the revocation in force.
     let revoked = |volume: &str, spec: &str| {
         format!(
             r#"{{apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {{{spec}}}, metadata: {{name: n1, namespace: kube-node-lease,
@@ -90,7 +90,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     // The columns are the seconds since the first reconcile, the objects, and the expected steps.
     #[rustfmt::skip] // a table
     let cases = [
-        // A pod needs the volume. The node lists it once the attacher has reported success.
+        // A pod needs the volume. The Node's status gets it once the CSI attacher reports success.
         (0, vec![idle(), rwo_pod()], "create"),
         (0, vec![idle(), rwo_pod(), needs_no_attach.into()], ""),
         (0, vec![idle(), rwo_pod(), attachment("n1", PENDING)], ""),
@@ -107,7 +107,8 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         (0, vec![ready_node(Listed::InUse), attached(), revoked("w", "leaseDurationSeconds: 40")], ""),
         (0, vec![ready_node(Listed::InUse), attached(), revoked("v", "holderIdentity: n1")], ""),
         // An unreachable node loses the volume after 360 s unless a pod needs it, and at once if
-        // the node is out of service.
+        // the node is out of service. Each reconcile that checks the 360 s timer also requeues,
+        // even the one that detaches.
         (350, vec![unreachable_node(Listed::InUse), attached()], "again"),
         (360, vec![unreachable_node(Listed::InUse), attached()], "status delete again"),
         (999, vec![unreachable_node(Listed::InUse), rwo_pod(), attached()], ""),

@@ -261,6 +261,7 @@ mod tests {
         };
         let (store, _) =
             crate::testing::cluster(&["ReadWriteOnce", "ReadWriteMany"].map(claim)).await;
+        // The provisioner refuses `ReadWriteMany`, so only the other claim is pending.
         assert_eq!(store.snapshot().lookup(&PENDING, None, "local").count(), 1);
     }
 

@@ -1,5 +1,6 @@
 //! Tests which node creates or deletes the directory of a volume on a shared file system, and which
-//! writes follow.
+//! writes follow. The controller plans all actions in advance, so a plan also lists the writes that
+//! run only if the node succeeds.
 
 use caravel_api::ApiError;
 
@@ -24,8 +25,9 @@ fn with_nodes(objects: String) -> Vec<String> {
 }
 
 /// Reconciles `key`, and returns one word for each planned action: the node's name for a directory
-/// operation, and otherwise the verb. `refusal` is the verb and error of an action that failed in
-/// the previous reconcile.
+/// operation, and otherwise the verb. For example, `n1 create event` asks node `n1` for the
+/// directory, creates the PersistentVolume, and emits an Event. `refusal` is the verb and error of
+/// an action that failed in the previous reconcile.
 async fn planned_actions(
     controller: &Controller,
     key: &str,
@@ -85,13 +87,15 @@ async fn a_volume_is_created_after_its_directory() {
     let cases = [
         // The first ready node creates the directory, and then the volume is created.
         Case { expected: "n1 create event", ..Case::default() },
+        // A conflict means that the node has not finished yet, so the same node is asked again.
         Case { error: Some(still_working), expected: "n1 create event", ..Case::default() },
-        // After a failure, the next node is tried.
+        // A failure is reported in an Event, and the next node is tried.
         Case { error: Some(failure), expected: "event n2 create event", ..Case::default() },
         // The node must be in the class's topology, and `n0` is not ready.
         Case { class: &on_rack_n2, expected: "n2 create event", ..Case::default() },
         Case { class: &on_rack_n0, expected: "event", ..Case::default() },
-        // These settings are not supported, so there is only an Event.
+        // The driver refuses each of these settings, so there is only an Event. With the first, a
+        // second node would have to be admitted, and nothing would stop that node from writing.
         Case { claim: "accessModes: [ReadWriteOnce, ReadOnlyMany]", expected: "event", ..Case::default() },
         Case { parameter: "resturl: x", expected: "event", ..Case::default() },
         Case { claim: "volumeMode: Block", expected: "event", ..Case::default() },
@@ -112,8 +116,8 @@ async fn a_volume_is_created_after_its_directory() {
 {{apiVersion: v1, kind: PersistentVolumeClaim, spec: {{storageClassName: s, {claim}}},
               metadata: {{name: c, namespace: a, uid: u, annotations: {{volume.kubernetes.io/storage-provisioner: caravel.io/shared-fs}}}}}}"
         );
+        // In the cases that wait for `n1`, ten minutes without a result move the work to `n2`.
         if expected == "n1 create event" {
-            // After ten minutes without a result, the next node is tried.
             let late =
                 plan_after_waiting(600, &claim::CONTROLLER, "a/c", &with_nodes(objects.clone()))
                     .await;
@@ -128,7 +132,8 @@ async fn a_volume_is_created_after_its_directory() {
 #[tokio::test]
 async fn a_volume_is_deleted_after_its_directory() {
     // Each case has the reclaim policy, the volume's phase, whether the previous attempt failed,
-    // and the expected actions. A failure sets the phase to Failed, and the next node is tried.
+    // and the expected actions. `update` removes the volume's finalizer, and `delete` deletes the
+    // PersistentVolume. After a failure, `status` sets the phase Failed, and `n2` is tried.
     for (policy, phase, has_failed, expected) in [
         ("Delete", "Released", false, "n1 update delete"),
         ("Delete", "Released", true, "status event n2 update delete"),

@@ -233,6 +233,7 @@ async fn violations(rule: Rule) -> BTreeMap<String, String> {
             harness.settle().await;
             add_foreign_entries(&harness, harness.keys().choose(random).unwrap()).await;
             make_random_change(&harness, random).await;
+            // Sometimes also change or delete an object of any kind, or restore an original one.
             if random.random_bool(0.3) {
                 mutate(&mut harness, &originals, random).await;
             }
@@ -258,6 +259,7 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     if !writes(first.clone()).is_empty() {
         return Vec::new();
     }
+    // The reconcile runs `elapsed` seconds after the tests' fixed time `now()`.
     let until_timer = match first.again_at {
         Some(at) => at.as_second() - now().as_second() - reconcile.elapsed,
         None => DAY,
@@ -273,8 +275,9 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the input of the reconcile that follows `plan` after `delay`: how long the plan has
-/// waited for each of its conditions, and its back-off counters.
+/// Returns the state that a reconcile inherits from `plan` if it runs `delay` later. A controller
+/// that waits for a condition lists it in `running_timers`, and is now told that it has waited for
+/// `delay`. The plan's back-off counters are passed on unchanged.
 fn outcomes_after(plan: Plan, delay: Duration) -> Outcomes {
     let conditions = plan.running_timers.into_iter();
     Outcomes {
@@ -316,6 +319,7 @@ fn blocks(plan: Plan, refused: &Attempt) -> bool {
     let stopped = sequence[position + 1..]
         .iter()
         .skip_while(|action| is_in_same_batch(action));
+    // Losing an event, or another write to the same object, does not count.
     stopped
         .map(Attempt::of)
         .any(|later| later.verb != Verb::Emit && later.object != refused.object)

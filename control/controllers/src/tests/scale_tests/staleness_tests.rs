@@ -30,9 +30,11 @@ const BROKEN: &str = "broken";
 
 /// The deletions and scale-downs that the reconcile plans in `cluster`.
 fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
+    // Plan for the present moment (0 seconds later), with no outcomes of an earlier plan.
     let plan = reconcile
         .with_cluster(cluster)
         .plan(0, &Outcomes::default());
+    // Describes the action if it deletes an object or lowers its `spec.replicas`.
     let removal = |action: Action| match &action {
         Action::Delete { .. } | Action::Discard { .. } => Some(action.to_string()),
         Action::Update { object, .. } => {
@@ -87,22 +89,22 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     if removals(reconcile, reconcile.cluster).is_empty() {
         return Vec::new();
     }
-    // Besides making all statuses stale at once, make only one stale, for each object that the
-    // reconciled object owns. A controller may stop at the first stale status, which would hide
-    // that it fails to check another status.
+    // First make all statuses stale at once. That alone could hide a bug: a controller may stop at
+    // the first stale status, and so never reach a status that it would use without a check. So
+    // also make each object that the reconciled object owns the only stale one, in turn.
     let all_objects = None;
-    let mut choices = vec![all_objects];
+    let mut objects_to_make_stale = vec![all_objects];
     for entry in reconcile.snapshot.list(&KeyRange::all()) {
         let owner = entry.meta.controller();
         if owner.is_some_and(|owner| owner.name == reconcile.key.name)
             && String::from_utf8_lossy(&entry.json).contains("observedGeneration")
         {
-            choices.push(Some(&entry.key));
+            objects_to_make_stale.push(Some(&entry.key));
         }
     }
     // Collect the removals that only one of the two plans has.
     let mut found = Vec::new();
-    for only in choices {
+    for only in objects_to_make_stale {
         let [healthy, unhealthy] = [true, false].map(|is_healthy| {
             removals(
                 reconcile,
@@ -117,8 +119,8 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
 /// Checks that no deletion or scale-down depends on the contents of a stale status.
 #[tokio::test]
 async fn deletions_and_scale_downs_do_not_depend_on_a_stale_status() {
-    // Check every reconcile, first while all kinds of objects are created and deleted, and then
-    // during rollouts.
+    // Check every reconcile in two scenarios. First, `lifecycle` creates and deletes objects of all
+    // kinds. Then this test rolls out a new image.
     let mut found = lifecycle(removals_based_on_stale_status).await;
     let mut harness = Harness::new().await;
     harness.rule = Some(removals_based_on_stale_status);

@@ -8,8 +8,8 @@
 //! repeats two steps:
 //!
 //! 1. `dispatch` passes the store's changes to the wakes, and adds their keys to `woken`.
-//! 2. `reconcile_and_apply` reconciles one woken key, checks the test's rule, and applies the
-//!    writes.
+//! 2. `reconcile_and_apply` reconciles one woken key, checks the property that the test has set in
+//!    [`Harness::rule`], and applies the writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,7 +63,8 @@ pub struct Harness {
     dispatched: Snapshot,
     /// The keys that wait to be reconciled.
     woken: BTreeSet<Item>,
-    /// Every key that was ever reconciled, and whether a timer or a retry would requeue it soon.
+    /// Every key that was ever reconciled. The value says whether a timer or a retry would requeue
+    /// the key soon, without a wake.
     reconciled: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub plans_concurrently: bool,
@@ -106,8 +107,9 @@ impl Reconcile<'_> {
     pub fn plan(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
         let mut last = last.clone();
         if self.elapsed > 0 {
-            // A plan names the conditions that it waits for. Tell the controller that it has waited
-            // for each of them since the start of the test.
+            // A controller that waits for a condition lists a timer in its plan, and later reads
+            // how long that timer has run. Plan once to learn the names of the timers, and then
+            // report each as having run since the start of the test.
             for condition in self
                 .plan_at(self.elapsed, &Outcomes::default())?
                 .running_timers
@@ -324,7 +326,7 @@ impl Harness {
     /// wakes.
     async fn reconcile_and_apply(&mut self, cluster: &Cluster, item: Item) {
         self.check_rule(cluster, &item);
-        let before = self.store.snapshot().revision();
+        let revision_before_writes = self.store.snapshot().revision();
         let (plan, visited) = measured(|| self.reconcile(cluster, &item));
         self.record_visits(item.controller, visited);
         let soon = time::after(now(), self.elapsed + SOON_SECONDS);
@@ -333,7 +335,7 @@ impl Harness {
         let mut is_requeued_soon = plan
             .as_ref()
             .is_none_or(|plan| plan.again_at.is_some_and(|at| at <= soon));
-        let epoch = self.store.leadership().borrow().unwrap();
+        let leader_epoch = self.store.leadership().borrow().unwrap();
         let actions = plan.map(writes).unwrap_or_default();
         let has_writes = !actions.is_empty();
         if has_writes {
@@ -341,10 +343,15 @@ impl Harness {
         }
         for action in actions {
             let action = with_name(action.built(), self.store.snapshot().revision());
-            if self.executor.apply(epoch, "test", action).await.is_err() {
+            if self
+                .executor
+                .apply(leader_epoch, "test", action)
+                .await
+                .is_err()
+            {
                 is_requeued_soon = true;
                 // If the plan was made from an outdated snapshot, retry it in the next round.
-                if before != cluster.revision() {
+                if revision_before_writes != cluster.revision() {
                     self.woken.insert(item.clone());
                 }
                 break;
@@ -352,7 +359,7 @@ impl Harness {
         }
         // A write outside the store, such as one to a node's disk, changes no object, so the next
         // reconcile plans it again. That is not a missed change.
-        if has_writes && self.store.snapshot().revision() == before {
+        if has_writes && self.store.snapshot().revision() == revision_before_writes {
             is_requeued_soon = true;
         }
         self.reconciled.insert(item, is_requeued_soon);

@@ -1,7 +1,7 @@
 //! Tests which pods are created and deleted on each node, and that a rollout keeps its limits.
 //!
 //! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
-//! for a requeue. The time of a planned reconcile is 2026-01-01T00:01:00Z.
+//! for a requeue. A `*` stands for a generated suffix. The reconcile runs at 2026-01-01T00:01:00Z.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use crate::workload::pods;
 use crate::{Action, Executor, Outcomes, ReconcileContext, Settings};
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
-/// The hash of [`revision`], which ends the names of its pods, as in `m-now`.
+/// The template hash of [`revision`]. A pod is named after its node and its hash, so `m-now` is
+/// that revision's pod on the node `m`.
 const HASH: &str = "now";
 const READY: bool = true;
 const NOT_READY: bool = false;
@@ -84,6 +85,7 @@ async fn each_node_has_its_pod() {
     for (case, objects, expected) in [
         ("the ControllerRevision is created before any pod", vec![daemon_set("v1", rolling, ""), node("n", "")], "create controllerrevision a/d-*\n".to_owned()),
         ("each node gets a pod", on_two_nodes(rolling, vec![]), format!("create pod a/d-*\ncreate pod a/d-*\n{status}")),
+        // Every daemon pod tolerates the not-ready taint, so `n` gets a pod and `m` does not.
         ("a node with an untolerated taint gets no pod", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), node("n", "{key: node.kubernetes.io/not-ready, effect: NoExecute}")], format!("create pod a/d-*\n{status}")),
         ("an existing pod stays despite a NoSchedule taint", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), pod("m", HASH, "Running", READY)], status.to_owned()),
         ("an existing pod is deleted for a NoExecute taint", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoExecute}"), pod("m", HASH, "Running", READY)], format!("delete pod a/m-now\n{status}")),
@@ -112,6 +114,7 @@ async fn each_node_has_its_pod() {
 async fn a_pod_that_waits_for_min_ready_seconds_causes_a_requeue() {
     let surging = "type: RollingUpdate, rollingUpdate: {maxUnavailable: 0, maxSurge: 1}";
     let set = daemon_set("v1", surging, "").replace("\nspec:", "\nspec:\n  minReadySeconds: 30");
+    // The pod became ready at 00:00:50, so it becomes available 30 seconds later, at 00:01:20.
     let just_ready = pod("m", HASH, "Running", READY).replace("00:00:00Z", "00:00:50Z");
     for (case, mut objects) in [
         ("the only pod", vec![node("m", "")]),
@@ -228,6 +231,7 @@ async fn a_rollout_keeps_its_limits() {
             objects.extend([node(&name, ""), pod(&name, HASH, "Running", READY)]);
         }
         let (store, executor) = cluster(&objects).await;
+        // Every write names the leader's term.
         let epoch = store.leadership().borrow().unwrap();
         for step in 0.. {
             assert!(step < 3000, "seed {seed}: the rollout never finished");

@@ -92,6 +92,8 @@ fn web(image: &str, edit: &[(&str, &str)]) -> String {
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_rollout_goes_step_by_step() {
+    // With four replicas, a rollout may have at most five pods, and must keep three available. The
+    // test's clock is at 00:01:00, so 00:11:01 is one second after the progress deadline.
     for (case, objects, expected) in [
         (
             "a new template gets a new ReplicaSet",
@@ -144,6 +146,7 @@ async fn a_rollout_goes_step_by_step() {
             "update replicaset a/one\nstatus deployment a/web\n",
         ),
         (
+            // The allowed total grows from 5 to 9 pods, so each set grows by 9/5, rounded.
             "scaling two sets keeps their proportion",
             vec![
                 web("v2", &[AT_REVISION_2, ("replicas: 4\n", "replicas: 8\n")]),
@@ -209,9 +212,9 @@ async fn a_rollout_goes_step_by_step() {
 async fn a_stale_status_never_justifies_a_scale_down() {
     let oldest_set = |pods| set("zero", 0, pods);
     let unobserved = |set: String| set.replace("observedGeneration: 1", "observedGeneration: 0");
-    // The Deployment has four replicas and a `maxUnavailable` of 1, so three pods must stay
-    // available. A set with more available pods than replicas still counts pods that it has
-    // deleted.
+    // Three of the four replicas must stay available, and only the rest may be scaled down. A
+    // status that counts more available pods than the set has replicas is stale, so the number of
+    // replicas is used instead. A status of an older generation allows no scale-down at all.
     for (case, sets, expected) in [
         (
             "the old set's status still counts deleted pods",
@@ -236,6 +239,7 @@ async fn a_stale_status_never_justifies_a_scale_down() {
                     available: 4,
                 }),
             ],
+            // Only 3 + 2 pods count as available, so two are spare.
             vec!["one from 3 to 1"],
         ),
         (

@@ -47,7 +47,7 @@ pub enum Claims {
 }
 
 /// Creates a pod's missing claims. `budget` is the number of objects that this reconcile may still
-/// create, and is reduced accordingly.
+/// create. Each planned claim reduces it by one, and the claims beyond it are left for later.
 pub fn prepare(
     state: &StatefulSetWithPods<'_>,
     ordinal: i64,
@@ -252,7 +252,7 @@ pub fn apply_retention_policy(
     let required = required_owner(state, ordinal).map(|claim_owner| claim_owner.reference);
     let set_and_pod = [ClaimOwner::set(state), ClaimOwner::pod(state, ordinal)];
     let policy = retention_policy(state);
-    let retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
+    let always_retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
     // An owner reference matches the set or the pod by name, by UID, or not at all.
     let has_our_name =
         |owner: &OwnerReference| set_and_pod.iter().any(|ours| ours.is_named_by(owner));
@@ -261,10 +261,11 @@ pub fn apply_retention_policy(
             .iter()
             .any(|ours| ours.reference.uid == owner.uid)
     };
-    // These two kinds of owners conflict with the policy.
+    // Two kinds of owners conflict with the policy: an unrelated controller, and a deleted set or
+    // pod that had the same name as ours, but another UID.
     let is_other_controller =
         |owner: &OwnerReference| owner.controller == Some(true) && !has_our_name(owner);
-    let is_earlier_namesake = |owner: &OwnerReference| {
+    let is_stale_owner = |owner: &OwnerReference| {
         set_and_pod
             .iter()
             .any(|ours| ours.is_named_by(owner) && ours.reference.uid != owner.uid)
@@ -274,19 +275,20 @@ pub fn apply_retention_policy(
             continue;
         };
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
-        let conflicts = !retains_claims
+        // Other owners matter only if the policy deletes claims in some case.
+        let conflicts = !always_retains_claims
             && owners
                 .iter()
-                .any(|owner| is_other_controller(owner) || is_earlier_namesake(owner));
+                .any(|owner| is_other_controller(owner) || is_stale_owner(owner));
         if conflicts {
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
             plan.push(warning(state, "ConflictingController", message));
-            // If the claim refers to an earlier set or pod of the same name, it is left unchanged.
-            // That owner no longer exists, so if the reference to the current set or pod were
-            // removed, the garbage collector would delete the claim.
-            if owners.iter().any(is_earlier_namesake) {
+            // The code below removes the references to the current set and pod. If the claim's only
+            // other owner is a deleted set or pod, no live owner would remain, and the garbage
+            // collector would delete the claim. So a claim with such an owner is left unchanged.
+            if owners.iter().any(is_stale_owner) {
                 continue;
             }
         }
@@ -301,6 +303,7 @@ pub fn apply_retention_policy(
         let is_unchanged = new_owners.len() == owners.len()
             && new_owners.iter().all(|owner| owners.contains(owner));
         let key = PersistentVolumeClaim::resource_type().key(found.metadata.namespace(), &name);
+        // An update needs the claim's raw entry in the store.
         if !is_unchanged && let Some(entry) = state.cluster.entry(&key) {
             plan.push(Action::update_stored(
                 entry,

@@ -2,8 +2,9 @@
 //!
 //! For example, a rollout gives pod 2 an image that cannot be pulled, and the user rolls back.
 //! Upstream waits for that pod to become ready even after the rollback, until somebody deletes it.
-//! This module replaces the pod automatically, but only if the replacement cannot spread a bad
-//! template. A pod that is briefly unready in the middle of a rollout is left alone.
+//! This module replaces the pod automatically. It holds back if the newest template is failing in
+//! another pod, because the replacement would then fail too. A pod that is briefly unready in the
+//! middle of a rollout is left alone.
 //!
 //! As in a StatefulSet's status, the *update* revision has the newest template, and the *current*
 //! revision has the template from before the rollout. A pod with neither revision is from a rollout
@@ -16,8 +17,8 @@ use super::{StatefulSetWithPods, has_revision, is_terminating};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// If a pod's Ready condition is false and last changed within this many seconds of the pod's
-/// start, the pod has never been ready.
+/// A pod's Ready condition is first set to false when the pod starts. If an unready pod's condition
+/// last changed at most this many seconds after the start, the pod has thus never been ready.
 const START_SECONDS: i64 = 2;
 
 /// Whether `pod` should be deleted, so that it is recreated from the newest template. `pod` is the
@@ -58,16 +59,21 @@ pub fn is_stuck(state: &StatefulSetWithPods<'_>, ordinal: i64, pod: &Pod) -> boo
     }
 }
 
-/// Selects the outdated, unavailable pods of a `Parallel` set that are replaced regardless of `maxUnavailable`. A ready
-/// pod is kept because it still serves. While the new template is failing, a pod that may recover is kept too.
+/// Selects the pods of a `Parallel` set that may be replaced even beyond `maxUnavailable`.
+/// `unavailable` has the unavailable pods with an outdated template.
+///
+/// A pod that is ready, though not yet for `minReadySeconds`, is kept because it serves requests.
+/// While the newest template is failing, only the pods that cannot start are replaced, because the
+/// others may recover.
 pub fn replaceable<'a>(
     state: &StatefulSetWithPods<'_>,
     mut unavailable: Vec<&'a Outline<Pod>>,
 ) -> Vec<&'a Outline<Pod>> {
     let mut set_pods = state.pods.range(state.ordinal_range());
-    let is_failing = !is_rollback(state)
+    let is_newest_template_failing = !is_rollback(state)
         && set_pods.any(|(_, pod)| has_revision(pod, &state.update) && !state.is_healthy(pod));
-    unavailable.retain(|pod| !pods::is_ready(pod) && (!is_failing || cannot_start(pod)));
+    unavailable
+        .retain(|pod| !pods::is_ready(pod) && (!is_newest_template_failing || cannot_start(pod)));
     unavailable
 }
 

@@ -47,7 +47,8 @@ async fn play(steps: &[Step]) -> World {
                 world.put(id, service).await;
             }
             Ingress(namespace, host) => {
-                // `r812x1` would mean that the Ingress made one claim, at revision 812.
+                // Write the annotation as admission would. It dates the claims: `r812x1` means that
+                // one claim was made at revision 812.
                 let rank = format!("r{}x1", world.store.snapshot().revision().0 + 1);
                 let ingress = json!({"metadata": {"annotations": {"caravel.io/ingress-claims": rank}},
                     "spec": {"ingressClassName": "caravel", "rules": [{"host": host}]}});
@@ -109,7 +110,8 @@ fn outcome(world: &World) -> String {
 #[tokio::test]
 async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
     let (shared, other, wildcard) = (SHARED_PORT, Ingress("other", HOST), Route("*.shop.test"));
-    // Each row has the steps, and their `outcome`.
+    // Each row has the steps, and their `outcome`. The step `other` creates the competing Ingress,
+    // in the namespace `other`.
     #[rustfmt::skip] // a table
     let cases: [(&[Step], &str); 17] = [
         // The Gateway has no port yet.
@@ -130,8 +132,9 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
         // A route keeps its claim while it is invalid, but a route that was never valid has none.
         (&[shared, Route(HOST), other, BreakRoute, Route(HOST)], "gateway event"),
         (&[shared, BreakRoute, other], "ingress"),
-        // A wildcard claims its domain. The exceptions are a top-level domain (unless release 0.4.0
-        // served it), and a domain in which another namespace's Ingress already had a host.
+        // A wildcard route claims its whole domain, and so beats a later Ingress. It does not if
+        // another namespace's Ingress already had a host in that domain. Nor does it claim a
+        // top-level domain such as `*.test`, unless release 0.4.0 already served that route.
         (&[Route("*.test"), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
         (&[shared, wildcard, other], "gateway event"),
         (&[shared, Ingress("third", "a.b.shop.test"), wildcard, other, Delete("third")], "ingress"),
@@ -141,7 +144,8 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
         let world = play(steps).await;
         assert_eq!(outcome(&world), expected, "row {row}");
         if expected != "nobody" {
-            // These namespaces may get a certificate for the host through the Gateway API.
+            // If the Gateway serves the host, the Gateway's namespace (`infra`) and the route's
+            // (`shop`) may get a certificate for it through the Gateway API.
             let owners = acme::gateway_owners(&world.store.snapshot().into(), HOST).join(" ");
             let serving = if expected.starts_with("gateway") {
                 "infra shop"
