@@ -260,15 +260,17 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
     });
     let snapshot = Snapshot::detached(many.chain(large).chain([failed("quiet/p".to_owned(), 1)]));
     let all = report(&snapshot, None, "", &[]);
-    // There are 50 findings for `many`, and one for `quiet`. The pods of `large` are copies with
-    // the same name, and so share one finding.
+    // `many` has 50 findings, and its other 550 are omitted. `quiet` has one. The pods of `large`
+    // are copies with the same name, and so share one finding.
     assert_eq!((all.findings.len(), all.omitted), (52, 550));
     assert_eq!(all.findings[51].about.namespace, "quiet");
+    // The pods' messages of 1000 bytes and more have been shortened.
     assert!(all.findings.iter().all(|finding| finding.cause.len() < 700));
     assert_eq!(
         Vec::from_iter(all.incomplete),
         ["namespace large has too many objects"]
     );
+    // A report of that namespace alone has 500 of its 600 findings.
     assert_eq!(report(&snapshot, Some("many"), "", &[]).omitted, 100);
 }
 
@@ -276,7 +278,8 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
 fn a_certificate_is_reported_when_its_renewal_is_overdue() {
     let snapshot = Snapshot::detached([object("Secret tls")]);
     let expiring = Some("CertificateExpiring");
-    // Columns: the certificate's lifetime and the time until its expiry, both in days, and the
+    // A certificate is reported once it is both within 30 days of its expiry and in the last fifth
+    // of its lifetime. Columns: the lifetime and the time until the expiry, both in days, and the
     // expected reason.
     for (lifetime, left, expected) in [
         (90, 29, None),

@@ -30,7 +30,8 @@ const INDEX: Index = ("health", |entry| {
     }
 });
 
-/// The pods of one workload, or one pod without a workload.
+/// The pods of one workload. A pod without a workload is a group of its own, and the functions
+/// below treat that pod as the workload.
 #[derive(Default)]
 struct Group<'a> {
     /// The unhealthy pod with the highest severity.
@@ -57,12 +58,14 @@ impl<'a> Group<'a> {
     /// failures are a fault.
     fn add_failed(&mut self, scan: &Scan<'a>, entry: &'a Arc<Entry>, pod: &Pod) {
         let created = entry.meta.created;
+        // The latest change of the pod's conditions is taken as the time of its failure.
         let since_failure = scan.age(pod.status.conditions.changed().max(created));
         let lifetime = scan.age(created) - since_failure;
         if lifetime < STABLE_RUN_SECONDS {
             self.short_lived += 1;
-            // Give the replacement twice this pod's lifetime to fail too. A pod that lived for
-            // 100 s counts as recent for 200 s, plus the grace period.
+            // If the fault persists, the replacement pod will probably fail after a similar
+            // lifetime. So the workload counts as recovered only once twice that lifetime, plus the
+            // grace period, has passed since this failure.
             if since_failure < 2 * lifetime + CONTROLLER_GRACE_SECONDS {
                 self.may_fail_again = true;
             }
@@ -125,7 +128,7 @@ impl<'a> Pods<'a> {
         let changing = groups
             .iter()
             .filter(|(_, group)| group.is_starting || group.is_stopping);
-        let in_transition = changing.map(|(about, _)| about.clone()).collect();
+        let in_transition = changing.map(|(workload, _)| workload.clone()).collect();
         Pods {
             groups,
             in_transition,
@@ -133,8 +136,8 @@ impl<'a> Pods<'a> {
     }
 
     /// The finding about a workload's worst pod.
-    pub fn finding(&self, scan: &Scan<'a>, about: &Reference) -> Option<Finding> {
-        let group = self.groups.get(about)?;
+    pub fn finding(&self, scan: &Scan<'a>, workload: &Reference) -> Option<Finding> {
+        let group = self.groups.get(workload)?;
         let UnhealthyPod {
             severity,
             reason,
@@ -142,9 +145,9 @@ impl<'a> Pods<'a> {
         } = group.worst.as_ref()?;
         let mut finding = Finding {
             severity: *severity,
-            ..Finding::problem(about, reason, "")
+            ..Finding::problem(workload, reason, "")
         };
-        if about.kind != "Pod" {
+        if workload.kind != "Pod" {
             finding.extent = format!("{} affected", count(group.affected, "pod"));
         }
         // Add why this pod is unhealthy.
@@ -154,16 +157,17 @@ impl<'a> Pods<'a> {
 
     /// The finding about a workload whose pods keep failing and being replaced, for example because
     /// they are evicted. If `is_backing_off`, the controller is delaying the next pod, so a period
-    /// without failures does not count as recovery.
+    /// without failures does not count as recovery. A workload that has an unhealthy pod gets no
+    /// such finding, because [`Self::finding`] describes that pod.
     pub fn failure_loop(
         &self,
         scan: &Scan<'a>,
-        about: &Reference,
+        workload: &Reference,
         is_backing_off: bool,
     ) -> Option<Finding> {
         let group = self
             .groups
-            .get(about)
+            .get(workload)
             .filter(|group| group.worst.is_none())?;
         let has_recovered = !group.may_fail_again && !is_backing_off;
         if group.short_lived < CRASH_LOOP_RESTARTS || has_recovered {
@@ -171,25 +175,33 @@ impl<'a> Pods<'a> {
         }
         let mut finding = Finding {
             extent: count(group.short_lived, "failed pod"),
-            ..Finding::warning(about, "PodsFailing", "")
+            ..Finding::warning(workload, "PodsFailing", "")
         };
-        self.append_failure(scan, about, &mut finding);
+        self.append_failure(scan, workload, &mut finding);
         Some(finding)
     }
 
     /// Adds why the newest failed pod of a workload failed.
-    pub fn append_failure(&self, scan: &Scan<'a>, about: &Reference, finding: &mut Finding) {
-        if let Some(entry) = self.groups.get(about).and_then(|group| group.newest_failed) {
+    pub fn append_failure(&self, scan: &Scan<'a>, workload: &Reference, finding: &mut Finding) {
+        if let Some(entry) = self
+            .groups
+            .get(workload)
+            .and_then(|group| group.newest_failed)
+        {
             cause::append(scan, entry, finding);
         }
     }
 
     /// Reports the unhealthy pods whose workload has no finding yet, and those without a workload.
     pub fn check(&self, scan: &Scan<'a>) {
-        for about in self.groups.keys().filter(|about| !scan.is_reported(about)) {
-            if let Some(finding) = self.finding(scan, about) {
+        for workload in self
+            .groups
+            .keys()
+            .filter(|workload| !scan.is_reported(workload))
+        {
+            if let Some(finding) = self.finding(scan, workload) {
                 scan.add(finding);
-            } else if self.in_transition.contains(about) {
+            } else if self.in_transition.contains(workload) {
                 scan.count_in_progress();
             }
         }

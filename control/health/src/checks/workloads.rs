@@ -120,11 +120,13 @@ fn evaluate<'a>(
     let ready = status.ready_replicas;
     let extent = format!("{ready} of {desired} ready");
     let is_observed = status.observed_generation >= entry.meta.generation;
+    // If the controller has not seen the latest spec, the condition is about an earlier rollout.
     let deadline_exceeded = status
         .conditions
         .iter()
         .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
     let failure_loop = || {
+        // No controller is taken to delay the next pod, so a period without failures is a recovery.
         let is_backing_off = false;
         let finding = pods.failure_loop(scan, &about, is_backing_off);
         if desired > 0 { finding } else { None }
@@ -141,8 +143,9 @@ fn evaluate<'a>(
         }
         return Some(finding);
     }
-    let is_changing = pods.in_transition.contains(&about);
-    if !is_changing
+    let has_starting_or_stopping_pod = pods.in_transition.contains(&about);
+    // A `ReplicaFailure` is ignored at first, because objects that were applied together may race.
+    if !has_starting_or_stopping_pod
         && let Some(replica_failure) = status.conditions.if_true("ReplicaFailure")
         && scan.age(replica_failure.last_transition_time) > RACE_GRACE_SECONDS
     {
@@ -158,7 +161,7 @@ fn evaluate<'a>(
             ..Finding::problem(&about, "RolloutStuck", &condition.message)
         });
     }
-    if is_changing {
+    if has_starting_or_stopping_pod {
         return None;
     }
     let (reason, cause) = difference_from_spec(workload, &about, is_observed)?;
@@ -229,6 +232,7 @@ pub(crate) fn stuck(
     (reason, cause): (&str, &str),
 ) -> Option<Finding> {
     let warnings = events::of(scan, entry);
+    // Take the newest warning, unless it predates the last change by more than timestamps can err.
     let warning = warnings
         .first()
         .filter(|event| scan.age(event.last_seen()) <= unchanged_seconds + events::SKEW_SECONDS);

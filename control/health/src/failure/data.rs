@@ -244,6 +244,8 @@ impl Backups {
             && (self.policy.is_none() || self.has_risk(Reason::BackupRepositoryChanged))
     }
 
+    /// Returns `OnlyCopy` if there is no usable backup, and `OldBackup` if the last backup is old
+    /// or its restore may fail.
     fn outcome(&self) -> Outcome {
         let Some(age) = self.age else {
             return Outcome::OnlyCopy;

@@ -82,7 +82,8 @@ pub(super) fn impacts(
             None
         };
         let mut verdict = judge(affected, placement, machine);
-        // Outcomes are ordered from the worst to the most harmless.
+        // Without a quorum no controller runs, so a hopeful verdict becomes `Stranded`. Outcomes
+        // are ordered from the worst to the most harmless.
         let is_milder_than_unschedulable = verdict.outcome > Outcome::Unschedulable;
         if !has_quorum && is_milder_than_unschedulable {
             verdict = Verdict::stranded("Without a quorum, nothing replaces it.", "");

@@ -110,8 +110,8 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
                 failures.extend(known.clone());
                 continue;
             }
-            // A scan limits the work that it does for each namespace. Count the largest message
-            // that this check could cache, and skip the backend if the limit is reached.
+            // A scan limits the work that it does for each namespace. The cached failure can take
+            // up to `MAX_CAUSE_BYTES`, so charge that much, and skip the backend if over the limit.
             if !scan.try_charge(entry, MAX_CAUSE_BYTES) {
                 continue;
             }

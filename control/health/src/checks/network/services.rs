@@ -123,6 +123,8 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
     let cause = balancer_warning(service)
         .map(str::to_owned)
         .or_else(|| Some(events::of(scan, entry).into_iter().next()?.message));
+    // A known cause is reported soon. Without one, the load balancer may still be working on the
+    // Service, and gets more time.
     match cause {
         Some(cause) => (unchanged_seconds > RACE_GRACE_SECONDS)
             .then(|| Finding::problem(&about, "NoAddress", cause)),
@@ -177,8 +179,9 @@ fn without_pods<'a>(
     if slices_of(scan, entry)?.iter().any(Slice::has_endpoints) {
         return None;
     }
-    // The selector is correct if it matches the pod template of a workload without a ready pod.
-    // Such a workload is scaled to zero, or gets a finding of its own.
+    // `unready_labels` has the pod template labels of the workloads without a ready pod. If the
+    // selector matches one, the Service is correct: that workload is scaled to zero, or gets a
+    // finding of its own. Nothing is reported either if the budget runs out during this search.
     let templates = unready_labels
         .get(&entry.meta.namespace)
         .into_iter()
@@ -215,6 +218,7 @@ fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Op
         return None;
     }
     let slices = slices_of(scan, entry)?;
+    // An EndpointSlice lists a named port only if its pods have a port of that name.
     let has_pods = slices.iter().any(Slice::has_endpoints);
     let has_ports = slices.iter().any(Slice::has_ports);
     let about = scan.reference(entry);

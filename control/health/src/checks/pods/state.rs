@@ -196,8 +196,8 @@ impl ContainerStatus {
         let last_run = self.short_run()?;
         let last_exit = self.last_exit()?;
         let is_looping = match &self.state.running {
-            // A running container is still looping until it has clearly outlasted its last run.
-            // After a run of 30 s, that takes 60 s plus the grace period.
+            // A container that has restarted often still counts as looping until it has run twice
+            // as long as its last run, plus the grace period.
             Some(run) => {
                 self.restart_count >= CRASH_LOOP_RESTARTS
                     && scan.age(run.started_at) < 2 * last_run + RACE_GRACE_SECONDS
@@ -223,8 +223,8 @@ pub(super) enum State<'a> {
     Unhealthy(Severity, &'a str),
 }
 
-/// Whether the pod is healthy whatever the current time is, so that the index of pods that scans
-/// must check can omit it.
+/// Whether the pod is healthy, and stays so until the object changes. Scans need not check such a
+/// pod. The state of other pods can change with time alone, when a grace period ends.
 pub(super) fn is_healthy_at_any_time(Pod { status, .. }: &Pod) -> bool {
     let may_loop = status.all_containers().any(|container| {
         container.restart_count >= CRASH_LOOP_RESTARTS && container.short_run().is_some()
@@ -311,9 +311,10 @@ fn of_unready(scan: &Scan<'_>, entry: &Entry, pod: &Pod, unchanged_seconds: i64)
     let is_running = status
         .all_containers()
         .any(|container| container.state.running.is_some());
-    // A pod without a running container may just be pulling a large image. Such a pod is reported
-    // before `STARTUP_GRACE_SECONDS` only if it has a Warning event from well after its conditions
-    // last changed.
+    // A pod without a running container may just be pulling a large image, so it normally gets
+    // `STARTUP_GRACE_SECONDS`. It is reported sooner if it has a Warning event. That event must be
+    // more than `RACE_GRACE_SECONDS` newer than the last change of the pod's conditions, because an
+    // earlier warning may come from a harmless race.
     let has_warning = || {
         events::of(scan, entry).first().is_some_and(|event| {
             scan.age(event.last_seen()) < unchanged_seconds - RACE_GRACE_SECONDS

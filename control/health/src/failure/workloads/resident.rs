@@ -66,7 +66,8 @@ pub(super) enum Recovery {
     /// The pod's replacement tolerates the taint with this key, and so may be bound to the failed node.
     RebindsToNode(String),
     /// The pod holds something exclusive, so it is replaced only once it is known to have stopped.
-    /// The string names that thing in the report, such as `name` for a StatefulSet's pod.
+    /// The string is the report's word for that thing. It is "name" for a StatefulSet's pod,
+    /// because the replacement must have the same name.
     NeedsConfirmedStop(&'static str),
     /// The pod was evicted but cannot terminate, which blocks a rollout with the Recreate strategy.
     BlocksRollout,
@@ -188,7 +189,8 @@ impl NodeFailure<'_> {
         }
         let has_blocked_claim = claims(pod).any(|claim| self.blocked_claims.contains(&claim));
         if !has_blocked_claim && let Some(seconds) = self.fencing_seconds(pod) {
-            // `fenced()` is the taint that a node gets once it has had to stop its covered pods.
+            // After the promised time, the node gets the taint `fenced()`. A replacement that
+            // tolerates this taint may be bound to the failed node again.
             let rebinding = may_return_to_node(pod, &[fenced()]);
             return Some(rebinding.unwrap_or(Recovery::Fenced(seconds.into())));
         }
@@ -230,7 +232,7 @@ fn count_ready(kind: &str, status: &Value) -> usize {
 }
 
 /// The unfinished pods on the machine, and the other unfinished pods that need a volume that is
-/// stored on the machine.
+/// stored on the machine. Pods that exceed the scan's memory budget are left out.
 fn unfinished_pods<'a>(
     scan: &Scan<'a>,
     machine: &Machine,
@@ -274,6 +276,7 @@ fn recovery_by_eviction(
     let is_evicted = pod.metadata.deletion_timestamp.is_some();
     let taint = unreachable("NoExecute");
     let mut tolerations = pod.spec.iter().flat_map(|spec| &spec.tolerations).flatten();
+    // The pod's first toleration of that taint decides after how many seconds the pod is evicted.
     let seconds = match tolerations.find(|toleration| tolerates(toleration, &taint)) {
         Some(toleration) if !is_evicted => match toleration.toleration_seconds {
             Some(seconds) => seconds,
@@ -282,8 +285,9 @@ fn recovery_by_eviction(
         // The pod is evicted at once, or was evicted already.
         _ => 0,
     };
-    // On a failed node, an evicted pod stays `Terminating`. In the first three cases, its
-    // replacement has to wait for it.
+    // On a failed node, an evicted pod stays `Terminating`. The replacement has to wait for the
+    // old pod in a StatefulSet, in a Job that replaces only failed pods, and if a claim is blocked.
+    // Otherwise an evicted pod is already replaced, and can only hold up a Recreate rollout.
     if kind == "StatefulSet" {
         Some(Recovery::NeedsConfirmedStop("name"))
     } else if spec["podReplacementPolicy"] == "Failed" {
