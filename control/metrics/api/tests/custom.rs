@@ -39,6 +39,7 @@ async fn start_cluster(adapter: &Arc<Adapter>) -> Cluster {
     let store = Store::memory().await.unwrap();
     let mut config = whole::config(store.clone(), whole::authority(), None);
     let progress = Arc::<Progress>::default();
+    // These API groups are computed for each request instead of being stored.
     config.computed = vec![
         Arc::new(CustomMetrics {
             group: CustomMetrics::GROUP,
