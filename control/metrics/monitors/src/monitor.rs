@@ -166,8 +166,8 @@ impl Endpoint {
                 "ignored for the labels namespace, node and pod",
             )));
         }
-        // Metric relabelings are compiled here only to validate them. The nodes get them as
-        // written.
+        // Metric relabelings are compiled here only to validate them. The nodes, which do the
+        // scraping, get the rules' original text.
         for rule in fields.take_list("metricRelabelings", MAX_RELABELINGS)? {
             let compiled = compile_rule(rule, AppliesTo::Metrics, findings)?;
             template.relabelings.push(compiled.written);
@@ -259,6 +259,7 @@ fn compile_rule(
             .unwrap_or_else(|| "$1".into()),
         modulus: fields.take("modulus")?,
     };
+    // Refuse a rule that reads a `__meta_kubernetes_*` label which Caravel never sets on a target.
     if applies_to == AppliesTo::Targets
         && let Some(label) = written
             .source_labels

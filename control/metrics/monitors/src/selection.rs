@@ -27,7 +27,8 @@ use crate::target::Target;
 
 const GROUP: &str = "monitoring.coreos.com";
 const MAX_MONITORS: usize = 1000;
-/// The memory limit for the compiled relabelings of all monitors.
+/// The memory limit for the compiled relabelings of all monitors. A relabeling is a Prometheus rule
+/// that uses a regular expression to rewrite a target's labels, or to drop the target.
 const MAX_REGEX_BYTES: usize = 128 << 20;
 /// The memory limit for the compiled relabelings of one namespace's monitors.
 const MAX_REGEX_BYTES_PER_NAMESPACE: usize = 32 << 20;
@@ -40,8 +41,8 @@ const MAX_TARGETS_PER_POD: usize = 16;
 const MAX_PORTS: usize = 32;
 /// The limit on the encoded targets of one node. It is half of what a node accepts in one request.
 const MAX_BYTES_PER_NODE: usize = 512 * 1024;
-/// The most findings that are reported for one monitor. If there were more Events with the same
-/// reason, they would be aggregated into one.
+/// The most findings that are reported for one monitor. Further Events with the same reason would
+/// be combined into a single Event.
 const MAX_FINDINGS: usize = 9;
 
 /// The monitors as they were last read. Only those that changed are compiled again.
@@ -62,11 +63,11 @@ pub struct Selection {
     pub findings: Vec<(ObjectReference, Finding)>,
     /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
     pub has_prometheus: bool,
-    /// The encoded size of `targets_by_node` in bytes, by node and by the namespace of the target's pod.
-    bytes: HashMap<(String, String), usize>,
-    /// By node, and in the order of `targets_by_node`: the namespace of each target's pod, and the index of
-    /// its monitor.
-    owners: HashMap<String, Vec<(String, usize)>>,
+    /// The encoded size of the targets, by node and by the namespace of the target's pod.
+    target_bytes: HashMap<(String, String), usize>,
+    /// For each target in `targets_by_node`, at the same position: the namespace of its pod, and
+    /// the index of its monitor.
+    target_origins: HashMap<String, Vec<(String, usize)>>,
     /// The bytes that have been relabeled, by the monitors' namespace.
     pub(crate) relabeled_bytes: HashMap<String, usize>,
     /// The index of the monitor that is being added, in the list of all monitors sorted by age.
@@ -309,7 +310,8 @@ impl Selection {
             .copied()
             .unwrap_or_default();
         'endpoints: for (endpoint, credentials) in &resolved.endpoints {
-            // Credentials from Secrets or ConfigMaps are never sent to static pods.
+            // Credentials from Secrets or ConfigMaps are never sent to a static pod, which appears
+            // in the API as a mirror pod.
             if is_mirror(pod) && endpoint.credentials.has_references() {
                 let refusal = MonitorError::field(&endpoint.field, TargetError::MirrorPod);
                 findings.insert(Finding::skipped(refusal));
@@ -380,7 +382,7 @@ impl Selection {
         // No namespace can get more than the whole limit of a node. Its fair share is known only
         // once all targets are added, and is applied by `enforce_node_limits`.
         let bytes = self
-            .bytes
+            .target_bytes
             .entry((node.into(), namespace.into()))
             .or_default();
         if *bytes + scrape_config.encoded_len() > MAX_BYTES_PER_NODE {
@@ -388,8 +390,8 @@ impl Selection {
         }
         *bytes += scrape_config.encoded_len();
         targets.push(scrape_config);
-        let owners = self.owners.entry(node.into()).or_default();
-        owners.push((namespace.into(), self.monitor_index));
+        let origins = self.target_origins.entry(node.into()).or_default();
+        origins.push((namespace.into(), self.monitor_index));
         Ok(())
     }
 
@@ -397,10 +399,10 @@ impl Selection {
     /// targets that do not fit. Returns the indexes of the monitors that lose a target.
     pub(crate) fn enforce_node_limits(&mut self) -> BTreeSet<usize> {
         let mut losers = BTreeSet::new();
-        for (node, owners) in std::mem::take(&mut self.owners) {
+        for (node, origins) in std::mem::take(&mut self.target_origins) {
             let targets = self.targets_by_node.entry(node).or_default();
             let mut demands = Demands::new();
-            for ((namespace, monitor), scrape_config) in owners.iter().zip(targets.drain(..)) {
+            for ((namespace, monitor), scrape_config) in origins.iter().zip(targets.drain(..)) {
                 let size = scrape_config.encoded_len();
                 let item = (*monitor, scrape_config);
                 demands.entry(namespace).or_default().push((size, item));

@@ -223,6 +223,7 @@ fn endpoints() {
 
 #[test]
 fn specs() {
+    // The pod's port `http` is 8080, so both endpoints lead to one target.
     let same_port_twice = json!({"selector": {}, "podTargetLabels": ["a.b/c"], "podMetricsEndpoints": [{"port": "http"}, {"portNumber": 8080}]});
     assert_eq!(
         outcome("PodMonitor", &same_port_twice),
@@ -260,6 +261,7 @@ fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
     )
     .unwrap();
     let mut selection = Selection::default();
+    // With the 900-byte path, the 700 targets of `greedy` exceed the node's limit of 512 KiB.
     // Treat the pods of each namespace as selected by a separate monitor.
     let (greedy_monitor, modest_monitor) = (0, 1);
     for (monitor_index, namespace, pod_count) in [
@@ -342,6 +344,7 @@ fn credentials() {
             json!({"tlsConfig": {"keySecret": key("k")}}),
             "cert: must be set together",
         ),
+        // The expected text is the address of `login`, the URL-encoded client ID, and the form.
         (
             oauth2("http://login.shop.svc.cluster.local:81/t"),
             "10.0.0.7:81 a+b grant_type=client_credentials&scope=x+y",
@@ -407,13 +410,14 @@ fn a_mirror_pod_gets_no_credentials() {
             .iter()
             .map(|scrape_config| &scrape_config.path),
     );
+    // Only the endpoint without credentials is scraped, and the other one gets a finding.
     assert_eq!(paths, ["/metrics"]);
     assert_eq!(findings.len(), 1);
 }
 
 #[test]
 fn relabeling_is_bounded_for_each_target_and_namespace() {
-    // Each `grow` makes the label `a` 100 times as long.
+    // Each `grow` makes the label `a` 100 times as long, so its 10 bytes would become 100,000.
     let grow = json!({"sourceLabels": ["a"], "targetLabel": "a", "replacement": "$1".repeat(100)});
     let rules = json!([{"targetLabel": "a", "replacement": "0123456789"}, grow, grow]);
     let large =
