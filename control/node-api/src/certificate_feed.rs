@@ -40,8 +40,9 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// A stream lasts a random time between this many seconds and twice as many. The node must then
 /// reconnect, and is authorized again.
 const MIN_LIFETIME_SECONDS: u64 = 1800;
-/// Scans are 5 s apart (`HEARTBEAT`), but a change of the wanted names triggers an early one. The
-/// early scan waits this many times the last scan's duration: 200 ms after a scan of 10 ms.
+/// Scans are 5 s apart (`HEARTBEAT`), but a change of the wanted names triggers an early one.
+/// Frequent changes must not keep the server scanning all the time. So the pause before an early
+/// scan is this many times the duration of the last scan: 200 ms after a scan of 10 ms.
 const PAUSE_FACTOR: u32 = 20;
 /// The estimated cost of checking one Secret. If the total cost is high, [`offload`] moves the work
 /// off the async worker threads.
@@ -54,13 +55,13 @@ struct Stream {
     secret_watch: Watch,
     /// Delivers each new set of wanted names.
     subscription: wanted::Subscription,
-    /// The wanted names as of the last scan. The name `web` stands for that Secret's certificate,
-    /// and a name such as `web/auth-file` for its password hashes.
+    /// The wanted names as of the last scan. One Secret can have several names in the stream: `web`
+    /// stands for the certificate in the Secret `web`, and `web/auth-file` for its password hashes.
     wanted: wanted::Names,
     /// The time of the next scan.
     scan_at: Instant,
     /// A change of the wanted names triggers an early scan, but not before this time.
-    paused_until: Instant,
+    earliest_scan_at: Instant,
     /// The Secrets that may differ from what was sent.
     pending: Vec<ObjectName>,
     /// The revision at which each Secret was last sent.
@@ -121,7 +122,7 @@ impl Handler for CertificateFeed {
             subscription: self.wanted_secrets.subscribe(&self.store),
             wanted: wanted::Names::default(),
             scan_at: Instant::now(),
-            paused_until: Instant::now(),
+            earliest_scan_at: Instant::now(),
             pending: Vec::new(),
             sent: HashMap::new(),
             ended: request.expiry(lifetime),
@@ -140,7 +141,8 @@ impl Handler for CertificateFeed {
 
 /// In every method, `None` ends the stream.
 impl Stream {
-    /// Waits for a change of a wanted Secret or for the next scan, which is also the heartbeat.
+    /// Waits for a change of a wanted Secret or for the next scan. A batch follows every scan, even
+    /// if nothing has changed, and so serves as the heartbeat.
     async fn wait_for_changes(&mut self) -> Option<()> {
         // Wait until the wanted names have been computed for the first time.
         self.subscription
@@ -155,7 +157,7 @@ impl Stream {
                 changed = self.subscription.changed() => {
                     changed.ok()?;
                     // The wanted names have changed, so scan as early as the pause allows.
-                    self.scan_at = self.scan_at.min(self.paused_until);
+                    self.scan_at = self.scan_at.min(self.earliest_scan_at);
                 }
                 () = sleep_until(self.scan_at) => {
                     self.wanted = self.subscription.borrow_and_update().clone()?;
@@ -189,10 +191,11 @@ impl Stream {
         let unwanted = self.sent.keys().filter(|name| !self.wanted.contains(name));
         self.pending = outdated.chain(unwanted).cloned().collect();
         self.scan_at = Instant::now() + HEARTBEAT;
-        self.paused_until = Instant::now() + started.elapsed() * PAUSE_FACTOR;
+        self.earliest_scan_at = Instant::now() + started.elapsed() * PAUSE_FACTOR;
     }
 
-    /// Encodes the next pending updates as JSON lines, and adds `Synced` once none is left.
+    /// Encodes the next pending updates as JSON lines. Once none is left, it adds the line
+    /// `Synced`, which tells the node that it is up to date.
     fn next_batch(&mut self) -> Option<Bytes> {
         let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
         // Check the node in the same snapshot that the Secrets are read from. A Secret that was

@@ -31,7 +31,7 @@ use lines::Initial;
 
 /// Lines are sent together up to this many bytes.
 const BATCH_BYTES: usize = 64 * 1024;
-/// The delay before `Synced` is sent again, if its revision was still lower than `Stream::awaited`.
+/// The delay before `Synced` is sent again, if it has not reached the revision that the node needs.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(5);
 /// A stream lasts one to two times this many seconds. The node must then send a new request, so
 /// that its authorization is checked again.
@@ -55,20 +55,20 @@ struct Stream {
     has_policies: bool,
     /// The lines of the existing objects, until all of them have been sent.
     initial: Option<Initial>,
-    /// `OwnPods` comes last, so that `Stream::fill` writes the pending changes of the other watches
-    /// before it handles a change of one of the node's pods.
+    /// `Stream::fill` reads the watches in this order. An event of `OwnPods` only makes a `Synced`
+    /// due. That watch comes last, so that the other watches' pending lines are written first.
     watches: Vec<(Source, Watch)>,
     /// When the next `Synced` is due.
-    due: Instant,
-    /// The revision of the latest change that the node is waiting for. `Synced` is repeated quickly
-    /// until it reaches this revision. `Synced` can only name the revision of the slowest watch:
+    next_synced_at: Instant,
+    /// The revision of the latest change that the node is waiting for. A `Synced` can only name the
+    /// revision of the slowest watch, which may be lower. It is then repeated until it catches up:
     ///
     /// ```text
     /// 0 ms  one watch delivers revision 105, and another is at 100   Synced(100)
     /// 5 ms  all watches are at 105                                   Synced(105)
     /// 5 s   nothing has changed, and the heartbeat is due            Synced(105)
     /// ```
-    awaited: Revision,
+    awaited_revision: Revision,
     /// Resolves when the stream's lifetime is over, or the server shuts down or loses its quorum.
     ended: BoxFuture<'static, ()>,
     /// The lines that are ready to be sent.
@@ -109,6 +109,7 @@ impl Handler for PolicyFeed {
                 Namespace::resource_type().prefix(None),
                 unfiltered(),
             ));
+            // A pod's event passes the filter if it produces a line. The string names the filter.
             let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
             sources.push((
                 Source::Peers,
@@ -137,8 +138,8 @@ impl Handler for PolicyFeed {
             has_policies,
             initial: has_policies.then(|| Initial::of(&snapshot)),
             watches,
-            due: Instant::now(),
-            awaited: snapshot.revision(),
+            next_synced_at: Instant::now(),
+            awaited_revision: snapshot.revision(),
             ended: request.expiry(lifetime),
             out: Vec::new(),
         };
@@ -166,7 +167,7 @@ impl Stream {
             let (source, item) = tokio::select! {
                 biased;
                 () = &mut self.ended => return None,
-                () = tokio::time::sleep_until(self.due) => continue,
+                () = tokio::time::sleep_until(self.next_synced_at) => continue,
                 first = select_all(waits).map(|(first, ..)| first) => first,
             };
             if let WatchItem::Event(event) = item.ok()? {
@@ -193,15 +194,16 @@ impl Stream {
                 }
             }
         }
-        if self.due <= Instant::now() {
+        if self.next_synced_at <= Instant::now() {
             let revision = self
                 .watches
                 .iter()
                 .map(|(_, watch)| watch.progress())
                 .min()?;
             self.out.extend(lines::encode(&Update::Synced(revision.0))?);
-            let is_behind = revision < self.awaited;
-            self.due = Instant::now() + if is_behind { CATCH_UP_DELAY } else { HEARTBEAT };
+            let is_behind = revision < self.awaited_revision;
+            self.next_synced_at =
+                Instant::now() + if is_behind { CATCH_UP_DELAY } else { HEARTBEAT };
         }
         Some(())
     }
@@ -230,8 +232,8 @@ impl Stream {
             self.out.extend_from_slice(line);
         }
         if line.is_some() || source == Source::OwnPods {
-            self.due = Instant::now();
-            self.awaited = self.awaited.max(event.revision);
+            self.next_synced_at = Instant::now();
+            self.awaited_revision = self.awaited_revision.max(event.revision);
         }
         Some(())
     }

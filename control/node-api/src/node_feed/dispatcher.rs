@@ -206,6 +206,7 @@ mod tests {
             |name: &str| dispatcher.subscribe(Holder::User(name.into()), CancellationToken::new());
         let streams = ["b", "a", "a", "a", "a", "a"].map(open);
         let aborted = streams.map(|stream| stream.is_cancelled());
+        // The fifth stream of `a` exceeds the limit of four, and aborts the first stream of `a`.
         assert_eq!(aborted, [false, true, false, false, false, false]);
     }
 }
