@@ -56,6 +56,7 @@ impl From<Status> for MembershipError {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::Unavailable => Self::Unreached(status.message().to_owned()),
+            // The peer rejects this server or the request, so the change was not made.
             code if refuses(&status) || code == Code::InvalidArgument => {
                 Self::Refused(status.message().to_owned())
             }
@@ -222,7 +223,7 @@ fn admission_error(error: MemberError) -> MembershipError {
     }
 }
 
-/// Converts a failure that may pass to `Unreached`, so that the joining server retries.
+/// Converts a temporary failure to `Unreached`, so that the joining server retries.
 fn roster_write_error(error: RosterError) -> MembershipError {
     match error {
         RosterError::Busy | RosterError::NoQuorum(_) | RosterError::Commit(_) => {

@@ -60,10 +60,10 @@ impl PeerService {
 
     /// Authenticates a caller that replicates to this server, and detects a rolled-back disk.
     ///
-    /// If this server's disk was rolled back to a time when the cluster had no other member, this
-    /// server has elected itself, and its log has diverged from the cluster's. The sign of that is
-    /// a call from a leader that is missing from the `roster`, the stored list of servers. This
-    /// server then stops.
+    /// This server's disk may have been rolled back to a time when the cluster had no other member.
+    /// This server then elects itself, and its log diverges from the cluster's. The real leader
+    /// still calls it, but is missing from the old `roster`, the stored list of servers. So a
+    /// server that leads alone stops when an unknown leader calls.
     fn authenticate_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.authenticate(request)?;
         let store = self.membership.store();
@@ -97,8 +97,9 @@ impl PeerService {
         })
     }
 
-    /// Receives the parts of a snapshot that follow `Begin`: its frames, and then `End`. Returns
-    /// the store's state that they encode. An interrupted transfer is kept, to be resumed.
+    /// Receives the parts of a snapshot that follow `Begin`: the chunks of data (`Part::Frame`, not
+    /// the gRPC `Frame`), and then `End`. Returns the store's state that they encode. An
+    /// interrupted transfer is kept, to be resumed.
     async fn receive_snapshot(
         &self,
         mut transfer: Transfer,
@@ -163,7 +164,8 @@ fn membership_status(error: &MembershipError) -> Status {
         MembershipError::Refused(_) | MembershipError::Roster(_) => {
             Status::failed_precondition(error.to_string())
         }
-        // Only the cause is sent. The calling server adds the words that the outcome is unknown.
+        // The outcome of the change is unknown. The calling server says so in its own error
+        // message, so only the cause is sent.
         MembershipError::Unsettled(why) => Status::aborted(why.as_str()),
     }
 }
@@ -438,7 +440,7 @@ impl PeerRpc for PeerService {
         let caller = self.authenticate(&request)?;
         let admit_request = request.into_inner();
         // If the caller is not the joining server, the caller has forwarded this request. It must
-        // not be forwarded a second time.
+        // not be forwarded a second time, so `local()` handles it on this server.
         let is_forwarded = admit_request.id != caller.from;
         let member = Member {
             id: admit_request.id,
