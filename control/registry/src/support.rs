@@ -2,7 +2,7 @@
 //! with a warning, and `caravel doctor` lists them.
 //!
 //! The table `support.tsv` lists the fields, and `tests/tidy` checks it against the schema. A row
-//! has a schema type, a verdict, the feature's name and the fields:
+//! has a schema type, a verdict (such as `ignored` or `blocks`), the feature's name and the fields:
 //!
 //! ```text
 //! core.v1.PodSpec    ignored    pod groups    schedulingGroup

@@ -381,6 +381,7 @@ mod tests {
         ] {
             assert!(deployment(json).starts_with(want), "{}", deployment(json));
         }
+        // Byte 3 of the value is a space, which base64 does not allow.
         let secret = from_body::<Secret>(br#"{"kind":"Secret","data":{"user":"not base64!"}}"#)
             .unwrap_err()
             .to_string();

@@ -48,7 +48,8 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
 }
 
 fn fill_list(items: &mut [Value], item_type: TypeRef<'_>) {
-    // `is_type` looks up a name, so it is skipped for an empty list or a list of scalars.
+    // Only a list of objects can hold claim templates. Checking that first saves the lookup by name
+    // that `is_type` makes.
     let has_objects = matches!(items.first(), Some(Value::Object(_)));
     let are_claim_templates = has_objects && is_type(item_type, CLAIM);
     for item in items {
@@ -189,7 +190,8 @@ fn is_omitted_by_go(value: &Value, ty: TypeRef<'_>) -> bool {
     }
 }
 
-/// Whether the JSON has a `[]`, `{}` or `null` outside of strings.
+/// Whether the JSON has a `[]`, `{}` or `null` outside of strings. This quick scan helps the caller
+/// to decide whether a body can be decoded without rewriting.
 pub(crate) fn has_empties(json: &[u8]) -> bool {
     let mut at = 0;
     while at < json.len() {

@@ -61,11 +61,12 @@ fn allocated_devices(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<
 pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
     let status = new.status.get_or_insert_default();
     let mut devices = status.devices.take().unwrap_or_default();
-    let before = allocated_devices(old.status.as_ref());
-    let now = allocated_devices(Some(status));
+    let old_allocation = allocated_devices(old.status.as_ref());
+    let new_allocation = allocated_devices(Some(status));
     // The status of a device that is in neither allocation is kept, so that validation rejects it.
     devices.retain(|device| {
-        let is_deallocated = !now.contains(&id(device)) && before.contains(&id(device));
+        let is_deallocated =
+            !new_allocation.contains(&id(device)) && old_allocation.contains(&id(device));
         !is_deallocated
     });
     status.devices = Some(devices).filter(|devices| !devices.is_empty());

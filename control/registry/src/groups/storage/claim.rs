@@ -62,6 +62,7 @@ impl Strategy for PersistentVolumeClaim {
             let had_source = |old: &PersistentVolumeClaimSpec| {
                 old.data_source.is_some() || old.data_source_ref.is_some()
             };
+            // A stored source is immutable, so dropping it would make the update invalid.
             if !old.spec.as_ref().is_some_and(had_source) {
                 drop_unknown_source(spec);
             }

@@ -1,6 +1,6 @@
-//! The strategy of one version of a custom resource. It implements the same `Resource` trait as
-//! built-in kinds do. A `Custom` is one object: its metadata, and its other top-level fields in
-//! `members`.
+//! Decodes, defaults and validates the objects of one version of a custom resource. `Rules` does
+//! that through the same `Resource` trait as built-in kinds do. A `Custom` is one object: its
+//! metadata, and its other top-level fields in `members`.
 //!
 //! A written object is decoded and pruned (`read`), defaulted, and validated (`validate_content`).
 //! `encode_stored` then gives it the storage version's `apiVersion`, and prunes it with that
@@ -64,27 +64,25 @@ enum Part {
 
 impl Rules {
     pub(super) fn new(resource_type: &ResourceType) -> Rules {
-        // `custom` has the CRD. `custom.version` is this version's index in `spec.versions`.
-        let custom = resource_type.custom.as_deref();
-        let version = custom.map(CustomResourceInfo::version);
-        let schema = custom
-            .map(|custom| schema_of(custom, custom.version))
+        // `crd.version` is this version's index in the CRD's `spec.versions`.
+        let crd = resource_type.custom.as_deref();
+        let version = crd.map(CustomResourceInfo::version);
+        let schema = crd
+            .map(|crd| schema_of(crd, crd.version))
             .unwrap_or_default();
-        let preserves_unknown = custom
-            .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
-        let storage_version =
-            custom
-                .filter(|_| !resource_type.is_storage_version())
-                .map(|custom| {
-                    let versions = &custom.definition.spec.versions;
-                    let storage_index = versions.iter().position(|version| version.storage);
-                    let api_version =
-                        format!("{}/{}", resource_type.group, custom.storage_version());
-                    (
-                        api_version,
-                        schema_of(custom, storage_index.unwrap_or(custom.version)),
-                    )
-                });
+        let preserves_unknown =
+            crd.is_some_and(|crd| crd.definition.spec.preserve_unknown_fields == Some(true));
+        let storage_version = crd
+            .filter(|_| !resource_type.is_storage_version())
+            .map(|crd| {
+                let versions = &crd.definition.spec.versions;
+                let storage_index = versions.iter().position(|version| version.storage);
+                let api_version = format!("{}/{}", resource_type.group, crd.storage_version());
+                (
+                    api_version,
+                    schema_of(crd, storage_index.unwrap_or(crd.version)),
+                )
+            });
         let fields = version.and_then(|version| version.selectable_fields.as_ref());
         let fields = fields.into_iter().flatten().filter_map(|field| {
             let name = field.json_path.trim_start_matches('.').to_owned();
@@ -103,10 +101,8 @@ impl Rules {
             schema,
             storage_version,
             fields: fields.collect(),
-            replicas: custom
-                .and_then(CustomResourceInfo::scale)
-                .map(Replicas::new),
-            webhook: custom.and_then(webhook_of),
+            replicas: crd.and_then(CustomResourceInfo::scale).map(Replicas::new),
+            webhook: crd.and_then(webhook_of),
         }
     }
 
@@ -223,7 +219,7 @@ impl Rules {
         FieldErrors(errors)
     }
 
-    /// Validates `part` of an object against the OpenAPI schema.
+    /// Validates `part` of an object against the OpenAPI schema, which `judge` does.
     fn schema_errors(&self, value: &Value, old: Option<&Value>, part: Part) -> Vec<FieldError> {
         if part == Part::Whole {
             return self.schema.judge(value, old, &Path::root());
@@ -284,7 +280,7 @@ fn reduce_metadata(mut object: Value) -> Value {
 }
 
 /// Reads the conversion webhook from the stored CRD, if its conversion strategy is `Webhook`.
-fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
+fn webhook_of(crd: &CustomResourceInfo) -> Option<WebhookConversion> {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -293,7 +289,7 @@ fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
     struct Spec {
         conversion: CustomResourceConversion,
     }
-    let conversion = serde_json::from_slice::<Stored>(&custom.source.json)
+    let conversion = serde_json::from_slice::<Stored>(&crd.source.json)
         .ok()?
         .spec
         .conversion;
@@ -303,7 +299,7 @@ fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
 }
 
 /// Reads the schema of one version from the stored CRD.
-fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
+fn schema_of(crd: &CustomResourceInfo, version: usize) -> Structural {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -317,7 +313,7 @@ fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
         schema: Option<Box<serde_json::value::RawValue>>,
     }
     let read = || -> Option<Structural> {
-        let stored: Stored = serde_json::from_slice(&custom.source.json).ok()?;
+        let stored: Stored = serde_json::from_slice(&crd.source.json).ok()?;
         let schema = stored.spec.versions.into_iter().nth(version)?.schema?;
         let schema: CustomResourceValidation =
             caravel_codec::from_slice(schema.get().as_bytes()).ok()?;

@@ -34,6 +34,7 @@ enum Level {
 pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &FieldPath) {
     let mut unsorted = ErrorList::new();
     check_outer(&mut unsorted, schema, Level::Root, at);
+    // The root is passed twice: it holds the nested schemas, and it must declare their fields.
     check_declared(&mut unsorted, schema, schema, at, at);
     let FieldErrors(mut errors) = unsorted.into_errors();
     errors.sort_by_key(ToString::to_string);
@@ -172,6 +173,7 @@ fn restricts_only_names(metadata: &Schema) -> bool {
         .iter()
         .flatten()
         .all(|(name, _)| matches!(name.as_str(), "name" | "generateName"));
+    // Copy only the permitted keywords. If the copy equals the original, no other keyword is set.
     let bare = Schema {
         type_: metadata.type_.clone(),
         properties: metadata.properties.clone(),
@@ -202,7 +204,9 @@ fn is_int_or_string_form(schema: &Schema) -> bool {
 /// in the `anyOf` of its first `allOf` entry.
 #[derive(Clone, Copy)]
 struct Skip {
+    /// Skip the schema's own `anyOf`.
     any_of: bool,
+    /// Skip the `anyOf` within the schema's first `allOf` entry.
     first_all_of: bool,
 }
 
@@ -221,7 +225,7 @@ fn check_constraints(errors: &mut ErrorList, schema: &Schema, skip: Skip, at: &F
         }
     }
     for (index, one) in schema.all_of.iter().flatten().enumerate() {
-        // The first entry is still checked. Only its own `anyOf` may be skipped.
+        // Every `allOf` entry is checked. `first_all_of` exempts only the `anyOf` within entry 0.
         let skip = Skip {
             any_of: skip.first_all_of && index == 0,
             first_all_of: false,

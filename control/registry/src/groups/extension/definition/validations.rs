@@ -131,7 +131,8 @@ impl Compiler<'_> {
         uncorrelated: Option<&FieldPath>,
         at: &FieldPath,
     ) {
-        // `source` is the rule as the CRD has it, and `parsed` has its parsed expressions.
+        // `source` is the rule's text and options from the CRD. `parsed` holds the syntax trees of
+        // its `rule` and its `messageExpression`.
         let (source, parsed) = (&rule.source, rule.parsed());
         // An empty rule is already reported by the `schema` module.
         if source.rule.trim().is_empty() {
