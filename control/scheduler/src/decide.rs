@@ -54,6 +54,7 @@ pub struct ExtenderResult {
 
 impl ExtenderResult {
     fn evaluate(&self, node: &str) -> Option<Unfit> {
+        // A node that the extenders neither accepted nor refused counts as refused.
         if self.scores.contains_key(node) {
             return None;
         }
@@ -144,8 +145,9 @@ pub fn search<'a>(
         refusal.pod_reason = Some(Cow::Owned(why));
         return Err(refusal);
     }
-    // If the pod's node affinity lists nodes by name, only those nodes are candidates. `named` then
-    // holds their positions in `cluster`.
+    // If the pod's node affinity lists nodes by name, only those nodes are candidates, and `named`
+    // holds their positions in `cluster`. The list is empty if the affinity's terms contradict each
+    // other.
     let mut named: Option<Vec<usize>> = None;
     if let Some(only) = pod.node_rules.only()
         && profile.filters_by("NodeAffinity")
@@ -173,7 +175,8 @@ pub fn search<'a>(
         .nomination(&pod.name)
         .and_then(|name| (0..count).find(|index| candidate(*index).name == name));
     let first = nominated.unwrap_or(start) % count.max(1);
-    // Evaluate the candidates from `first` to the end, and then wrap around.
+    // Evaluate the candidates from `first` to the end, and then wrap around. The loop also ends
+    // when `pod.deadline`, the time limit for scheduling this pod, has passed.
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
     for node in pod
         .deadline
@@ -251,6 +254,7 @@ pub fn best<'a>(
     extender_result: Option<&ExtenderResult>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> &'a NodeView {
+    // Scoring is unnecessary if only one node is feasible, or if the nominated node is.
     let nominated = cluster.nomination(&pod.name);
     if let Some(node) = feasible
         .iter()

@@ -50,7 +50,8 @@ use search::{Pick, SearchError, SearchState};
 
 pub const PLUGIN: &str = "DynamicResources";
 
-/// The device requirements of a pod, read for each scheduling attempt.
+/// The device requirements of a pod, read for each scheduling attempt. It has a `demand` if the
+/// pod needs devices and its claims are usable, and a `refusal` if they are not usable.
 #[derive(Clone, Debug, Default)]
 pub struct Devices {
     /// Why no node can take the pod.
@@ -92,7 +93,7 @@ struct Allocated {
 /// The claims to allocate on a node: the pod's own, and a generated one for the extended resources
 /// that the node does not advertise.
 #[derive(Debug)]
-struct Plan {
+struct ClaimsToAllocate {
     wanted: Vec<Arc<ClaimRequests>>,
     /// The containers that use each request of the generated claim.
     mappings: Vec<ContainerExtendedResourceRequest>,
@@ -103,12 +104,13 @@ struct Plan {
 struct Progress {
     /// The search budget that this attempt has used, and its cache of selector results.
     search_state: SearchState,
-    /// The plans, by the set of extended resources that a node does not advertise itself.
-    plans: BTreeMap<Vec<String>, Arc<Plan>>,
-    /// The plan and the picked devices of each feasible node.
-    nodes: HashMap<String, (Arc<Plan>, Vec<Pick>)>,
+    /// A cache of the claims to allocate. They depend only on which of the pod's extended resources
+    /// a node does not advertise, so the names of those resources are the key.
+    plans: BTreeMap<Vec<String>, Arc<ClaimsToAllocate>>,
+    /// The claims to allocate and the picked devices of each feasible node.
+    nodes: HashMap<String, (Arc<ClaimsToAllocate>, Vec<Pick>)>,
     /// The indexes of the allocated claims that made a node infeasible.
-    unavailable: BTreeSet<usize>,
+    unusable_claims: BTreeSet<usize>,
     /// The error of a CEL selector, which fails the attempt on all nodes.
     error: Option<String>,
 }
@@ -145,6 +147,7 @@ impl Devices {
         self.classes.contains_key(resource) && allocatable.get(resource) == 0
     }
 
+    /// Sets the deadline for this attempt's searches for devices.
     pub fn limit_time(&self, deadline: Deadline) {
         if let Some(demand) = &self.demand {
             demand.progress.lock().search_state = SearchState::until(deadline);
@@ -233,7 +236,7 @@ impl Demand {
             (0..self.allocated.len()).filter(|index| !is_usable(&self.allocated[*index]));
         let unusable: Vec<usize> = unusable.collect();
         if !unusable.is_empty() {
-            progress.unavailable.extend(unusable);
+            progress.unusable_claims.extend(unusable);
             return Err("resourceclaim not available on the node".to_owned());
         }
         // Search for devices for the other claims.
@@ -264,8 +267,12 @@ impl Demand {
     }
 
     /// Returns the claims to allocate on a node with this `allocatable`. Nodes that lack the same
-    /// extended resources share one plan.
-    fn plan(&self, allocatable: &Amounts, progress: &mut Progress) -> Result<Arc<Plan>, String> {
+    /// extended resources share one result.
+    fn plan(
+        &self,
+        allocatable: &Amounts,
+        progress: &mut Progress,
+    ) -> Result<Arc<ClaimsToAllocate>, String> {
         let mut classes = self.classes.clone();
         classes.retain(|resource, _| allocatable.get(resource) == 0);
         let resources: Vec<String> = classes.keys().cloned().collect();
@@ -285,7 +292,7 @@ impl Demand {
             let requests = ClaimRequests::with_classes(claim.into(), &find_class)?;
             wanted.push(Arc::new(requests));
         }
-        let plan = Arc::new(Plan { wanted, mappings });
+        let plan = Arc::new(ClaimsToAllocate { wanted, mappings });
         progress.plans.insert(resources, plan.clone());
         Ok(plan)
     }
@@ -345,7 +352,7 @@ impl Demand {
             .map(|allocated| &allocated.claim)
             .enumerate();
         all.filter(|(index, claim)| {
-            progress.unavailable.contains(index) || claims::is_reserved_for(claim, uid)
+            progress.unusable_claims.contains(index) || claims::is_reserved_for(claim, uid)
         })
         .map(|(_, claim)| claim.clone())
         .collect()
@@ -358,6 +365,8 @@ fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, S
     let mut seen_names = BTreeSet::new();
     let mut found = Vec::new();
     for entry in claims::entries(pod) {
+        // An entry either names its claim, or names a template. The name of the claim that was
+        // generated from a template is in the pod's status.
         let name = match (
             &entry.resource_claim_name,
             generated.get(entry.name.as_str()),

@@ -213,8 +213,8 @@ pub fn unreachable(effect: &str) -> Taint {
     }
 }
 
-/// The taint of a node whose fenced pods have had to stop. A *fenced* pod has opted in to be
-/// stopped when its node cannot renew its Lease. A node may get this taint long before it is marked
+/// A pod can opt in to be *fenced*: stopped when its node cannot renew its Lease. Returns the taint
+/// that a node gets once such pods have had to stop, which may be long before the node is marked
 /// unreachable.
 pub fn fenced() -> Taint {
     Taint {

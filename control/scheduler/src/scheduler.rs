@@ -65,9 +65,9 @@ pub struct Scheduler {
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
     /// The position of the node at which the next search starts.
     search_start: usize,
-    /// The pods that have a node, and wait for their volumes.
+    /// The pods whose node is chosen, and that wait for their volumes.
     reservations: Reservations,
-    /// The pods that have a node, and wait for their devices.
+    /// The pods whose node is chosen, and that wait for their devices.
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     victims_in_flight: HashMap<String, Vec<Arc<PodInfo>>>,
@@ -94,8 +94,8 @@ impl Scheduler {
         }
     }
 
-    /// Discards all state except the record of which pods have caused panics. The quarantine's
-    /// copies of those pods are dropped too.
+    /// Discards all state except the record of which pods have caused panics. The quarantine also
+    /// stores the objects of the pods that it holds back, and `release` drops those objects.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
         quarantine.release();
@@ -148,8 +148,9 @@ impl Scheduler {
     /// Attempts the next pod, if one is ready. The caller then passes the time that this took to
     /// [`Self::charge`].
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
-        let may_need_extender = !self.is_calling_extender;
-        let name = self.queue.take(may_need_extender)?;
+        // While an extender call is in flight, the queue skips the pods that need an extender.
+        let are_extenders_free = !self.is_calling_extender;
+        let name = self.queue.take(are_extenders_free)?;
         self.parked.remove(&name);
         let began = Instant::now();
         self.blame_panics_on(name.clone(), |scheduler| {
@@ -284,8 +285,9 @@ impl Scheduler {
             .extension_point("Filter", &profile.name, "Success", began);
         if filtered.is_err() && view.devices.demand.is_some() {
             // The pod needs devices, and no node fits. Searching for devices can be slow, so the
-            // pod is queued as if it were created 60 seconds from now, behind newer pods. The
-            // search also gives up after a few nodes, so the next one starts at other nodes.
+            // pod is queued as if it were created 60 seconds from now, behind newer pods.
+            // A search for devices also gives up after a few nodes. Move the start, or every
+            // attempt would try the same nodes.
             self.queue.demote(name, time::after(time::now(), 60));
             self.search_start = self.search_start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
@@ -397,8 +399,8 @@ impl Scheduler {
         let nominated = self.cluster.nomination(&pod.name());
         let decoded = pod.decode();
         let updated = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
-        // For a large pod, the update holds only the stored bytes and the new status, to save
-        // memory.
+        // The update waits in a queue, where a copy of a large pod would take much memory. So for a
+        // large pod, it holds only a reference to the store's entry and the new status.
         let update = updated.map(|updated| {
             if pod.is_small() {
                 Action::update_status(&updated)

@@ -158,6 +158,7 @@ impl DelayedClaim {
     /// Whether the write of [`Volumes::reserve`] for this node is still in effect: a volume is
     /// reserved for the claim, or the claim has the node selected.
     fn is_reserved_on(&self, node: Location<'_>) -> bool {
+        // If a volume is reserved for the claim, `candidates` has only reserved volumes.
         let has_reserved_volume = self
             .candidates
             .first()

@@ -33,8 +33,8 @@ type GroupId = u64;
 const ANY: u64 = 0;
 /// A selector requirement with more values than this is not used to index its affinity term.
 const MAX_INDEXED_VALUES: usize = 16;
-/// An affinity term is indexed by its requirement with the fewest index entries. In that
-/// comparison, counting stops at this number.
+/// `Groups::term_keys` counts index entries to find a selector's rarest requirement. To stay cheap,
+/// it counts at most this many for each requirement.
 const MAX_COUNTED: usize = 16;
 
 /// The fields of a pod that affinity and topology spread can see.
@@ -81,8 +81,8 @@ pub struct Groups {
     next_id: GroupId,
     /// Indexes the groups by their own labels.
     by_label: Index,
-    /// Indexes the groups by their affinity terms. Each term is listed under the labels of one of
-    /// its selector's requirements.
+    /// Indexes the groups by their affinity terms. One requirement of each term is enough: a term
+    /// with `app in (a,b),tier=c` is listed either under `app=a` and `app=b`, or under `tier=c`.
     by_term: Index,
     hasher: RandomState,
 }
@@ -203,8 +203,9 @@ impl Groups {
     }
 
     /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term
-    /// selects matches one of these keys. The keys come from a single requirement of the term's
-    /// selector: the requirement whose labels have the fewest entries in `by_term` so far.
+    /// selects matches one of these keys. The keys come from the selector's rarest requirement,
+    /// whose labels have the fewest entries in `by_term` so far. That keeps later lookups short. A
+    /// term without a usable requirement is listed under `ANY`, which every lookup reads.
     fn term_keys(&self, term: &PodTerm) -> Vec<(LabelHash, NamespaceHash)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
@@ -335,7 +336,8 @@ mod tests {
         let incoming = self_avoiding_group("a", "t7");
         let selector = &incoming.rules.required_anti_affinity[0].selector;
         assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
-        // The first group was indexed under `app=web`, which had no entries yet.
+        // One result is the group with `tier=t7`. The other is the first group: its term is listed
+        // under `app=web`, which had no entries then. Later terms are listed under their `tier`.
         assert!(groups.groups_that_may_select("a", &incoming.labels).count() <= 2);
     }
 }

@@ -14,7 +14,7 @@ use super::search::Pick;
 /// `wanted` is the claim with its parsed requests, and `picks` are the picks for that claim.
 pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> AllocationResult {
     let request_of = |pick: &Pick| {
-        // The alternative is the chosen subrequest of `firstAvailable`.
+        // A request with `firstAvailable` has several subrequests. `alternative` is the chosen one.
         let (index, alternative) = pick.request;
         &wanted.requests[index][alternative]
     };

@@ -80,11 +80,11 @@ pub struct Pick {
     pub consumed: BTreeMap<String, Quantity>,
 }
 
-/// One alternative of a request, with its position. `index` has the same meaning as
-/// `Pick::request`.
+/// One alternative of a request, with its position among the pod's claims.
 #[derive(Clone, Copy)]
 struct RequestRef<'a> {
     claim: usize,
+    /// The index of the request in its claim, and the index of this alternative in the request.
     index: (usize, usize),
     request: &'a Request,
 }
@@ -116,9 +116,11 @@ struct Search<'a> {
     pools: Vec<(&'a PoolId, &'a Pool)>,
     candidates: Vec<Candidate<'a>>,
     picks: Vec<Pick>,
-    /// The remaining amounts of each pool's counters, computed on first use.
+    /// The remaining amounts of each pool's `sharedCounters`, such as the memory that the
+    /// partitions of one GPU share. The key is the pool's index. They are computed on first use.
     remaining_counters: HashMap<usize, Vec<i128>>,
-    /// The attributes of the picked devices, by claim and constraint.
+    /// For each `matchAttribute` or `distinctAttribute` constraint, that attribute's values on the
+    /// picked devices. The key is the index of the claim and the index of the constraint.
     constrained: HashMap<(usize, usize), Vec<&'a DeviceAttribute>>,
 }
 
@@ -151,6 +153,7 @@ pub fn allocate(
         constrained: HashMap::new(),
     };
     search.gather(node)?;
+    // `with_stack` runs the recursive search on a large stack.
     if search.has_enough() && caravel_cel::with_stack(|| search.run())? {
         return Ok(search.picks);
     }
@@ -188,6 +191,7 @@ impl<'a> Search<'a> {
         let mut with_binding_conditions = Vec::new();
         for pool_index in 0..self.pools.len() {
             let (_, pool) = self.pools[pool_index];
+            // Listing four devices counts as one step.
             self.step(1 + pool.devices.len() / 4)?;
             let available = pool
                 .devices
@@ -271,6 +275,7 @@ impl<'a> Search<'a> {
         if request_index == wanted.requests.len() {
             return self.satisfy(claim + 1, 0);
         }
+        // A claim may get at most `MAX_DEVICES`. Its picks so far are the last ones in `picks`.
         let picked = self
             .picks
             .iter()
@@ -323,9 +328,9 @@ impl<'a> Search<'a> {
         if count == 0 {
             return self.satisfy(current.claim, current.request_index() + 1);
         }
-        // `usable` is a sliding window of the next `count` usable candidates. Each iteration tries
-        // to pick its first one. Once the window cannot be filled, too few devices remain, and the
-        // loop gives up early.
+        // Each round picks the first usable candidate, and recursion picks the rest. If that fails,
+        // the next round tries the next candidate instead. `fill` looks ahead for `count` usable
+        // candidates, so that the loop gives up as soon as too few remain.
         let mut usable = VecDeque::new();
         while self.fill(current, &mut usable, count, &mut next)?
             && let Some(first) = usable.pop_front()

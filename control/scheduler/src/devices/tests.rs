@@ -178,8 +178,9 @@ fn counts_selectors_and_admin_access() {
 
 #[test]
 fn constraints_and_alternatives() {
-    // Only the NUMA node 1 has three devices, so the third attempt gets those, with its second
-    // alternative. That leaves `a`, `x` and `d`, of which no two are on distinct NUMA nodes.
+    // Only the NUMA node 1 has three devices, so the third claim gets those, with its alternative
+    // `two`. That leaves `a`, `x` and `d`, of which no two are on distinct NUMA nodes. The last
+    // claim therefore falls back to `other`, which has no constraint.
     play(
         "slice devices: [{name: a, attributes: {numa: {int: 0}}}, {name: x}, {name: b, attributes: {numa: {int: 1}}}, {name: c, attributes: {d.io/numa: {int: 1}}}, {name: d, attributes: {numa: {int: 0}}}, {name: e, attributes: {numa: {int: 1}}}]
         n1 requests: [{name: r, exactly: {ANY, count: 3}}], constraints: [{distinctAttribute: d.io/numa}] => none
@@ -251,8 +252,9 @@ fn partitions_share_counters_across_nodes() {
 
 #[test]
 fn consumable_capacity() {
-    // A device's `requestPolicy` rounds a request up, and supplies a default. `odd` is not a
-    // multiple of the step.
+    // A device's `requestPolicy` rounds a request up, and supplies a default. `huge` exceeds the
+    // policies' maximum of 4Gi. The 8Gi of `a` are used up by 1Gi + 3Gi, and then by the default of
+    // 2Gi twice. `large` and `small` together need 5Gi, when only 4Gi are left.
     let wants = |amount| {
         format!(
             "requests: [{{name: r, exactly: {{ANY, capacity: {{requests: {{memory: {amount}}}}}}}}}]"
@@ -279,7 +281,7 @@ fn consumable_capacity() {
 fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
     // There are 64 devices. `half` is true for 31 of them, and `pair` has 20 different values. The
     // first claim can never be satisfied, and its search times out. The other searches must finish
-    // without trying every combination.
+    // without trying every combination. The last one needs 33 devices, when only 32 are left.
     let devices = (0..64).map(|n| {
         format!(
             "{{name: d{n}, attributes: {{half: {{bool: {}}}, pair: {{int: {}}}}}}}",
@@ -303,6 +305,7 @@ fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
 
 #[test]
 fn an_allocation_records_its_node_selector_and_configuration() {
+    // `slow` has binding conditions, so it is chosen only when no other device is available.
     let allocations = play(
         "class tuned config: [{opaque: {driver: d.io, parameters: {from: class}}}]
         slice devices: [{name: slow, bindingConditions: [Up], bindingFailureConditions: [Down], bindsToNode: true}], allNodes: true
@@ -404,6 +407,7 @@ fn init_containers_reuse_the_devices_of_other_containers_for_an_extended_resourc
             )
         });
     // An init container exits before the later containers start, so it can reuse their devices.
+    // After that reuse, `early` still lacks 1 device and `late` lacks 3, so they share 3 more.
     // Each line has a request's name, its number of devices, and the containers that use it.
     assert_eq!(
         requests.collect::<Vec<_>>(),

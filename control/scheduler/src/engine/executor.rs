@@ -157,6 +157,7 @@ impl StepExecutor {
     }
 
     async fn bind(&self, pod: &Pod, node: &str) -> Result<(), ApiError> {
+        // An extender with a `bindVerb` binds the pod in place of the scheduler.
         let binder = self
             .config
             .extenders_of(pod)
@@ -274,6 +275,7 @@ impl StepExecutor {
 
     /// Makes one API write, within [`WRITE_TIMEOUT`].
     async fn apply(&self, mut action: Action) -> Result<Applied, ApiError> {
+        // A deferred action is a create or an update whose object has not been built yet.
         if let Action::Deferred(deferred) = &action {
             action = caravel_host::blocking(|| deferred.build());
         }

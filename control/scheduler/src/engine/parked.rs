@@ -18,8 +18,8 @@ use crate::plugins::hint_input::HintInput;
 use crate::plugins::{PLUGINS, Plugin};
 
 /// A pod with more affinity terms and spread constraints than this is requeued without checking its
-/// hints. The time of a scheduling attempt counts against a namespace's share of the scheduler.
-/// The time spent on hints does not, so hints must stay cheap.
+/// hints. The scheduler shares its time fairly among namespaces, but counts only scheduling
+/// attempts, and not hints. A pod with costly hints could thus delay the other namespaces.
 const MAX_HINTED_TERMS: usize = 64;
 
 #[derive(PartialEq, Eq, Hash)]
@@ -57,6 +57,7 @@ impl ParkedPod {
         Class::Hinted(inputs.collect())
     }
 
+    /// Whether the hint of any plugin that rejected the pod says that the change can help.
     fn is_helped(&self, change: Change<'_>) -> bool {
         #[cfg(test)]
         HINT_CHECKS.set(HINT_CHECKS.get() + 1);
@@ -147,6 +148,7 @@ impl Parked {
                 always_helps(&parked.pod, change, cluster) || parked.is_helped(change)
             });
         };
+        // A bound pod has arrived on `node`, has changed, or has left. Each class is checked once.
         let (is_arrival, is_departure) = (before.is_none(), after.is_none());
         let mut names = Vec::new();
         self.collect_helped(&self.helped_by_arrivals, change, &mut names);
@@ -181,11 +183,12 @@ impl Parked {
 /// Whether a change requeues the pod regardless of which plugin rejected it.
 fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
     match change {
-        // `only` has the nodes to which the pod is restricted by name, if it is restricted.
+        // A new node may suit any pod, unless the pod allows `only` other nodes by name.
         Change::NodeAdded(node) => pod
             .node_rules
             .only()
             .is_none_or(|only| only.contains(node.name.as_str())),
+        // A pod is retried when the node for which it is nominated is removed or changes.
         Change::NodeRemoved(node) => cluster.nomination(&pod.name) == Some(node),
         Change::Node { after: node, .. } => cluster.nomination(&pod.name) == Some(&node.name),
         Change::Pod { .. } => false,

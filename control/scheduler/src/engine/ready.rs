@@ -87,11 +87,12 @@ impl Lane {
 pub struct ActiveQueue {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
-    /// The least time that any waiting namespace has used. When a namespace gets a pod, its used
-    /// time is raised to this value, so that a namespace gains no advantage from having had no
-    /// pods.
+    /// The least time that any waiting namespace has used. A namespace that had no pods for long
+    /// has used far less, and would go first until it had caught up. So when a namespace gets a
+    /// pod, its used time is raised to this value.
     floor: Duration,
-    /// Namespaces without pods, which are remembered until the floor reaches their used time.
+    /// The namespaces without pods, by used time. They are remembered so that emptying its queue
+    /// does not reset a namespace's time. Once `floor` reaches that time, the entry is dropped.
     idle: BTreeSet<(Duration, String)>,
     /// The paused namespaces, each with the end of its pause.
     paused: BTreeSet<(Instant, String)>,
@@ -246,7 +247,7 @@ mod tests {
     fn a_namespaces_scheduling_backlog_delays_other_namespaces_by_a_bounded_time() {
         // The namespace `greedy` has a backlog, and each attempt takes 1 ms. Each case has the
         // backlog's priority, and the number of attempts that a pod of priority 0 in another
-        // namespace waits for.
+        // namespace waits for. A higher priority wins for `MAX_LEAD`, which is 1000 attempts.
         for (priority, waits_for) in [(-1, 0..=0), (0, 0..=1), (1, 1000..=1001)] {
             let (mut queue, now) = (ActiveQueue::default(), Instant::now());
             add(&mut queue, "greedy", priority, 10_000);
@@ -270,6 +271,7 @@ mod tests {
         let (mut queue, now) = (ActiveQueue::default(), Instant::now());
         add(&mut queue, "costly", 0, 100);
         add(&mut queue, "other", 0, 100);
+        // One attempt of 50 ms weighs as much as 50 attempts of 1 ms.
         assert_eq!(attempts(&mut queue, 50 * MS, now).next().unwrap(), "costly");
         assert!(
             attempts(&mut queue, MS, now)
@@ -288,6 +290,7 @@ mod tests {
         );
         add(&mut queue, "other", 0, 3);
         assert_eq!(attempts(&mut queue, MS, now).count(), 3);
+        // The attempt was 100 ms too long, and `PAUSE_FACTOR` is 4.
         assert_eq!(queue.next_resume(), Some(now + 400 * MS));
         queue.resume(now + 400 * MS);
         assert_eq!(attempts(&mut queue, MS, now).count(), 1);

@@ -34,8 +34,8 @@ use crate::engine::window::Window;
 use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 
-/// The most steps in flight for pods of medium size, which bounds the memory of their decoded
-/// copies. Small pods have no such limit, and large ones have a stricter one.
+/// Each step decodes its Pod object, which takes memory. This many steps may run at once for
+/// objects of medium size. Small objects have no such limit, and large ones have a stricter one.
 const MAX_MEDIUM_POD_STEPS: usize = 16;
 /// A round ends after this many steps or after `MAX_ROUND_DURATION`, so that watch events are
 /// processed again.
@@ -127,6 +127,7 @@ async fn schedule(context: StepExecutor) {
             let Some(pod) = scheduler.pod_in_progress.take() else {
                 resume_unwind(panic);
             };
+            // Let the other pods' steps finish, and then set this pod aside for a while.
             let all_finished = async { while steps.join_next().await.is_some() {} };
             _ = timeout(STEP_GRACE_PERIOD, all_finished).await;
             quarantine(&context, &mut scheduler, &pod);
@@ -207,7 +208,8 @@ async fn load_and_watch(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
 ) -> Result<Vec<(Source, Watch)>, WatchError> {
-    let _busy = caravel_supervisor::busy();
+    // The supervisor reports a stall if this guard is held for too long.
+    let _stall_guard = caravel_supervisor::busy();
     let snapshot = context.store.snapshot();
     let watch = async |range| context.store.watch(range, snapshot.revision()).await;
     let mut watches = vec![(
@@ -291,6 +293,7 @@ async fn run_rounds(
             tokio::task::yield_now().await;
             continue;
         }
+        // This waits only under sustained load, for at most `ROUND_INTERVAL`.
         pacer.pause().await;
         let wake_at = next_wake_up(scheduler, &window, round_end);
         tokio::select! {
@@ -407,8 +410,8 @@ fn step_finished(
     window.finish(&task_id);
     match finished_step {
         Ok((_, (pod, outcome))) => scheduler.blame_panics_on(pod.name(), |scheduler| {
-            // A step that panicked has no outcome. Pass the panic on, since only rebuilding the
-            // state frees everything that was reserved for the pod.
+            // A step that panicked has no outcome, so the pod's reservations cannot be undone here.
+            // Pass the panic on to `schedule`, which quarantines the pod and rebuilds the state.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             scheduler.process_outcome(&pod, outcome, &context.store.snapshot(), Instant::now());
         }),

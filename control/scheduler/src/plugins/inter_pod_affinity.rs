@@ -3,7 +3,7 @@
 //!
 //! A [`Group`] stands for all placed pods that look the same to affinity rules.
 //!
-//! Counting stops early once the pod's `deadline` has passed.
+//! A scheduling attempt is aborted at `pod.deadline`, so counting stops early once that has passed.
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
@@ -110,41 +110,43 @@ fn count_existing_anti_affinity<'a>(pod: &'a PodView, cluster: &'a Cluster) -> T
 /// Counts the relevant pods in each topology domain once. The returned filter accepts a node if
 /// each of its domains has a pod that affinity requires, and none that anti-affinity forbids.
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let existing_anti_affinity_counts = count_existing_anti_affinity(pod, cluster);
-    let anti_affinity_counts = count_anti_affinity(pod, cluster);
+    let objecting_counts = count_existing_anti_affinity(pod, cluster);
+    let avoided_counts = count_anti_affinity(pod, cluster);
     let affinity_counts = count_affinity(pod, cluster);
     // This total counts a pod once for each topology key.
     let total_matches: i64 = affinity_counts.0.values().flat_map(HashMap::values).sum();
-    let topology_keys = affinity_counts.0.len() as i64;
+    let topology_key_count = affinity_counts.0.len() as i64;
     let matches_itself = pod.affinity_selects(pod);
     Some(Box::new(move |node| {
         // During preemption, `node` is a copy with victims removed and nominated pods added. The
         // counts are those of the real cluster, so subtract the victims. Nominated pods may never
         // arrive, so they satisfy no affinity.
-        let victims = node
+        let matching_victims = node
             .removed_pods
             .iter()
             .filter(|other| pod.affinity_selects(other))
             .count() as i64;
-        // The first of several pods with affinity to each other could never be scheduled. So a pod
-        // that matches its own affinity may go to any node while no other pod matches.
-        let only_victims_match = total_matches == victims * topology_keys;
+        // If each pod of a workload must be near another one, the first could never be scheduled.
+        // So a pod that matches its own affinity may go to any node while no other pod matches.
+        // Victims do not count as matches, and `total_matches` has each once for every key.
+        let only_victims_match = total_matches == matching_victims * topology_key_count;
         let is_first_match = matches_itself && only_victims_match;
+        // Otherwise the node's domain must still have a matching pod once the victims are gone.
         let satisfied = |key: &&str| {
             node.labels.contains_key(*key)
-                && (is_first_match || affinity_counts.get(key, node) > victims)
+                && (is_first_match || affinity_counts.get(key, node) > matching_victims)
         };
         if !affinity_counts.0.keys().all(satisfied) {
             return Verdict::unresolvable("node(s) didn't match pod affinity rules");
         }
         // For anti-affinity, both victims and nominated pods matter. `trial_delta` is the change
         // that they make to the count.
-        let avoided_pods = anti_affinity_counts.sum_for(node)
+        let avoided_pods = avoided_counts.sum_for(node)
             + node.trial_delta(|other| count_present(node, pod.anti_affinity_keys(other)));
         if avoided_pods > 0 {
             return Verdict::unschedulable("node(s) didn't match pod anti-affinity rules");
         }
-        let objecting_pods = existing_anti_affinity_counts.sum_for(node)
+        let objecting_pods = objecting_counts.sum_for(node)
             + node.trial_delta(|other| count_present(node, other.anti_affinity_keys(pod)));
         if objecting_pods > 0 {
             return Verdict::unschedulable(

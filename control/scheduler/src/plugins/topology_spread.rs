@@ -43,6 +43,7 @@ struct HardConstraint<'a> {
     pods_by_domain: HashMap<&'a str, i64>,
     /// The lowest number of matching pods in any domain.
     lowest: i64,
+    /// The lowest number in the remaining domains, if one domain with `lowest` is left out.
     second_lowest: i64,
     /// 1 if the incoming pod matches the constraint's selector, and otherwise 0.
     self_match: i64,
@@ -72,6 +73,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     if rules.is_empty() {
         return None;
     }
+    // Count the matching pods in each domain. The loops stop early if `pod.deadline` has passed.
     let mut constraints = Vec::new();
     for rule in pod.deadline.until_expired(&rules) {
         // A node is in a domain only if it has the topology labels of all these constraints.
@@ -116,21 +118,23 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                     "node(s) didn't match pod topology spread constraints (missing required label)",
                 );
             };
-            let counted = constraint
+            let stored_count = constraint
                 .pods_by_domain
                 .get(domain_name.as_str())
                 .copied()
                 .unwrap_or(0);
-            let lowest_elsewhere = if counted == constraint.lowest {
+            let lowest_elsewhere = if stored_count == constraint.lowest {
                 constraint.second_lowest
             } else {
                 constraint.lowest
             };
-            // Preemption tries out removing victims from `node`, and adding nominated pods.
-            // `trial_delta` is the resulting change in the number of matching pods.
+            // Preemption simulates removing victims from `node`, and adding nominated pods.
+            // `trial_delta` is the resulting change in the number of matching pods. That change can
+            // make this domain the emptiest, or end its being so. The minimum is therefore taken
+            // anew, from this domain's new count and the lowest count of the other domains.
             let change = node.trial_delta(|other| pod.spreads_with(constraint.rule, other).into());
-            let here = counted + change;
-            let skew = here + constraint.self_match - lowest_elsewhere.min(here);
+            let trial_count = stored_count + change;
+            let skew = trial_count + constraint.self_match - lowest_elsewhere.min(trial_count);
             if skew > constraint.rule.max_skew {
                 return Verdict::unschedulable(
                     "node(s) didn't match pod topology spread constraints",
@@ -224,11 +228,11 @@ pub fn score<'a>(
             let Some(domain_name) = node.labels.get(&rule.key) else {
                 continue;
             };
-            let here = pods_by_domain
+            let pods_in_domain = pods_by_domain
                 .get(domain_name.as_str())
                 .copied()
                 .unwrap_or(0);
-            score += here as f64 * weight + (rule.max_skew - 1) as f64;
+            score += pods_in_domain as f64 * weight + (rule.max_skew - 1) as f64;
         }
         score.round() as i64
     }))

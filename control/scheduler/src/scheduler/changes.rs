@@ -116,7 +116,9 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        // The changes of a pod that has recently caused a panic are held back for a while.
+        // `blame_panics_on` records which pod is being handled, so that a panic can be traced to
+        // that pod. The changes of a pod that has recently caused a panic are held back for a
+        // while.
         if !self.quarantine.hold_back(entry, deleted, now) {
             self.blame_panics_on(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
@@ -129,11 +131,13 @@ impl Scheduler {
     /// 1. The pod is deleted or has terminated: it is forgotten.
     /// 2. The pod has a node: the cache counts it there (`pod_bound`).
     /// 3. The pod is terminating, belongs to another scheduler or is gated: it is not pending.
-    /// 4. Otherwise the pod is pending, and is queued unless its `PodView` is unchanged.
+    /// 4. Otherwise the pod is pending, and is queued unless the fields that matter to scheduling
+    ///    (its `PodView`) are unchanged.
     fn update_pod(&mut self, entry: &Arc<Entry>, deleted: bool, snapshot: &Snapshot, now: Instant) {
         let name = entry.key.object();
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("change", &name);
+        // The pod is added to these two collections again below, if it still belongs in them.
         self.selecting_namespaces.remove(&name);
         self.pod_metrics.gated.remove(&name);
         if deleted {
@@ -166,7 +170,8 @@ impl Scheduler {
         if view.terminating || self.config.profile(&pod).is_none() {
             return self.remove_pending(&name, now);
         }
-        // A gated pod is updated again when its gates are removed or its claims are generated.
+        // A pod is gated while it has scheduling gates, or its ResourceClaims are yet to be
+        // generated. The end of either wait changes the pod, so this function then runs again.
         if !pod::needs_node(&pod) || claims::awaits_claims(&pod) {
             self.pod_metrics.gated.insert(name.clone());
             return self.remove_pending(&name, now);
@@ -214,7 +219,8 @@ impl Scheduler {
     /// Whether an unbound pod belongs to another scheduler, judged from its JSON without decoding
     /// it. Returns false if in doubt.
     fn awaits_another_scheduler(&self, entry: &Entry) -> bool {
-        // A pod whose JSON contains the default scheduler's name anywhere is a case of doubt.
+        // If the default scheduler's name appears anywhere in the JSON, the pod is probably for
+        // this scheduler. Leave the decision to the caller, which decodes the pod.
         if entry.meta.node.is_some() || mentions::word(entry, pod::SCHEDULER) {
             return false;
         }

@@ -10,7 +10,7 @@
 //! 1. `hold_devices` holds the devices, while the pod may still wait for its volumes (`decided`).
 //! 2. `step_after_volumes` returns the *step*, an asynchronous `Work` item, that writes the claims.
 //! 3. `allocation_finished` gets the write's result. If the write had revision 17, the devices stay
-//!    held (`written`) until the watch reports a claim at revision 17 or later (`watched`).
+//!    held (`written`) until the watch reports a claim at 17 or later (`watched_revision`).
 //! 4. The pod waits for its devices to be ready (`unready`). `check_conditions` then binds it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -41,15 +41,15 @@ use crate::explain::explain;
 pub struct Claiming {
     /// The chosen devices of pods that still wait for their volumes.
     decided: HashMap<ObjectName, Grants>,
-    /// Claims whose allocation is decided, and whose write has not finished.
-    pending: HashSet<ObjectName>,
+    /// The names of the claims in stages 1 and 2, whose devices are chosen but not written yet.
+    pending_claims: HashSet<ObjectName>,
     /// The allocations that were written, by the store revision of the write. Their devices are
     /// held until the watch reaches that revision.
     written: BTreeMap<Revision, Vec<Grants>>,
     /// The newest revision of a claim that the watch has reported.
-    watched: Revision,
+    watched_revision: Revision,
     /// The number of pods whose claims are being written.
-    writing: usize,
+    writes_in_flight: usize,
     /// Pods that wait for binding conditions.
     unready: HashMap<ObjectName, Unready>,
 }
@@ -90,7 +90,7 @@ impl Unready {
 
 impl Claiming {
     pub fn is_pending(&self, claim: &ObjectName) -> bool {
-        self.pending.contains(claim)
+        self.pending_claims.contains(claim)
     }
 
     pub fn next_due(&self) -> Option<Instant> {
@@ -101,7 +101,7 @@ impl Claiming {
 impl Scheduler {
     /// The number of pods whose claims are being written.
     pub fn claim_writes(&self) -> usize {
-        self.claiming.writing
+        self.claiming.writes_in_flight
     }
 
     /// Handles a change of a ResourceClaim, a ResourceSlice, a DeviceClass or a DeviceTaintRule.
@@ -147,7 +147,7 @@ impl Scheduler {
         self.requeue_if(now, |pod| {
             (freed && pod.may_need_devices()) || pod.has_resource_claim(&name)
         });
-        self.claiming.watched = self.claiming.watched.max(entry.revision);
+        self.claiming.watched_revision = self.claiming.watched_revision.max(entry.revision);
         self.stop_holding_watched(now);
         // The change may have met a binding condition of the pods that wait for this claim.
         let concerned = self.claiming.unready.iter().filter(|(pod, unready)| {
@@ -158,6 +158,7 @@ impl Scheduler {
         }
     }
 
+    /// Requeues the `wanted` pods among the *parked* ones, which were set aside as unschedulable.
     fn requeue_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
         for name in self.parked.take_if(wanted) {
             self.queue.requeue(&name, "DeviceChange", now);
@@ -177,7 +178,9 @@ impl Scheduler {
         for allocation in grants.new_allocations() {
             self.cluster.devices.usage.add(allocation);
         }
-        self.claiming.pending.extend(new_claims(&grants));
+        self.claiming
+            .pending_claims
+            .extend(newly_allocated_claims(&grants));
         self.claiming.decided.insert(view.name.clone(), grants);
     }
 
@@ -189,7 +192,7 @@ impl Scheduler {
         if grants.is_none() && claims::extended_name(pod).is_none() {
             return Work::Bind(node);
         }
-        self.claiming.writing += 1;
+        self.claiming.writes_in_flight += 1;
         Work::AllocateDevices(grants.unwrap_or(Grants {
             node,
             ..Grants::default()
@@ -206,10 +209,10 @@ impl Scheduler {
         }
     }
 
-    /// Takes the claims out of `pending`, and requeues the parked pods that use them.
+    /// Takes the claims out of `pending_claims`, and requeues the unschedulable pods that use them.
     fn end_pending(&mut self, grants: &Grants, now: Instant) {
-        for claim in new_claims(grants) {
-            self.claiming.pending.remove(&claim);
+        for claim in newly_allocated_claims(grants) {
+            self.claiming.pending_claims.remove(&claim);
             self.requeue_if(now, |pod| pod.has_resource_claim(&claim));
         }
     }
@@ -230,7 +233,7 @@ impl Scheduler {
     /// them from now on.
     fn stop_holding_watched(&mut self, now: Instant) {
         while let Some(first) = self.claiming.written.first_entry()
-            && *first.key() <= self.claiming.watched
+            && *first.key() <= self.claiming.watched_revision
         {
             for grants in first.remove() {
                 self.stop_holding(&grants, now);
@@ -252,7 +255,7 @@ impl Scheduler {
             result,
         } = allocation_outcome;
         let (name, node) = (pod.name(), grants.node.clone());
-        self.claiming.writing -= 1;
+        self.claiming.writes_in_flight -= 1;
         self.end_pending(&grants, now);
         // Even a failed step may have written some claims, so its devices stay held too.
         self.claiming
@@ -328,6 +331,7 @@ impl Scheduler {
         });
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
+            // The pod may own other claims too. Only one for extended resources gives a UID here.
             if backed_pod_uid(&claim) == Some(pod.uid()) {
                 actions.extend(unreserve(&claim, pod.uid()));
                 if claim.metadata.deletion_timestamp.is_none() {
@@ -390,8 +394,9 @@ impl Scheduler {
     }
 }
 
-/// The names of the existing claims whose devices this scheduling attempt has chosen.
-fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
+/// The names of the claims whose devices this scheduling attempt has chosen. A claim that is yet to
+/// be created has no name, and is left out.
+fn newly_allocated_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
     let new = grants
         .claims
         .iter()

@@ -243,8 +243,9 @@ async fn only_a_change_that_can_help_requeues_a_pod() {
 
 #[tokio::test]
 async fn preemption_violates_a_disruption_budget_only_as_a_last_resort() {
-    // The `db` pods have the lowest priority, so only their budget can make `x` the victim. In the
-    // second script, `p1` uses up the one allowed disruption before the budget's status shows it.
+    // The `db` pods have the lowest priority, so they are evicted first unless their budget forbids
+    // it. In the second script, `p1` uses the one allowed disruption. The budget's status does not
+    // show that yet, but `p2` must still evict `x` instead of `db2`.
     let scripts = "
         node a 2
         budget db 0
@@ -385,6 +386,7 @@ async fn a_failed_bind_frees_the_pods_resources() {
         "p2",
         Outcome::Bound(Err(caravel_api::ApiError::internal("no"))),
     );
+    // The failed bind frees the node's only CPU. `p1` takes it, so the retry of `p2` fails.
     fixture.play("= p1 on a, p2 waits").await;
 }
 
@@ -460,7 +462,8 @@ async fn metrics_follow_the_attempts_and_the_queues() {
     fixture.finish_step("high", Outcome::Preempted);
     fixture.scheduler.publish_metrics();
     // Each queue now has one pod: `new` is active, `high` is backing off, `gated` is gated, and
-    // `big` is unschedulable. Only `a` was scheduled, at its second attempt.
+    // `big` is unschedulable. Only `a` was scheduled, at its second attempt. All pods but `gated`
+    // started in the active queue. `a`, `big` and `high` each failed once and searched for victims.
     let text = || String::from_utf8(registry.text().unwrap()).unwrap();
     for line in [
         r#"pending_pods{queue="active"} 1"#,
@@ -486,8 +489,9 @@ async fn metrics_follow_the_attempts_and_the_queues() {
 #[tokio::test]
 async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
     // A pod at generation 1 has an unchanged spec, so the scheduler need not decode the spec again.
-    // The first script proves this by lowering a request without raising the generation. The other
-    // two show that a new phase and new labels are still noticed.
+    // The first script lowers the request of `db` at generation 1. The scheduler must not notice,
+    // so `web` waits until generation 2. The other two scripts show that a new phase and new labels
+    // are still noticed.
     let scripts = "
         node a 2
         pod db 2 generation: 1

@@ -9,6 +9,9 @@
 //! 1. `is_free`: no other allocation or pick excludes this one.
 //! 2. `matches`: the request's selectors accept the device. This does not depend on other picks.
 //! 3. `fits`: its taints, the claim's constraints, its capacity and its pool's counters allow it.
+//!
+//! A candidate's `published` is the device as its ResourceSlice lists it, and `existing_use` is its
+//! use by claims that are already allocated. Its `picks` are positions in `Search::picks`.
 
 use std::ptr;
 
@@ -41,9 +44,9 @@ impl<'a> Search<'a> {
         // A shared device is one that allows multiple allocations.
         let is_shared = candidate.published.is_shared();
         match (current.request.admin_access, is_shared) {
-            // Admin access ignores other claims. Without sharing, one claim still cannot get the
-            // same device twice.
+            // A request for admin access ignores other claims, so a shared device is always free.
             (true, true) => true,
+            // Even with admin access, one claim cannot get an unshared device twice.
             (true, false) => candidate
                 .picks
                 .last()
@@ -66,7 +69,7 @@ impl<'a> Search<'a> {
         index: usize,
     ) -> Result<bool, SearchError> {
         let published = self.candidates[index].published;
-        // The addresses of the request and of the device identify them in the cache.
+        // The memory addresses of the request and of the device identify them in the cache.
         let key = (
             ptr::from_ref(current.request).addr(),
             ptr::from_ref(&**published).addr(),
@@ -131,7 +134,8 @@ impl<'a> Search<'a> {
         let other_checks = current.request.constraints.len()
             + candidate.published.consumes.len()
             + self.taint_rules.len();
-        // Charge the search's budget in proportion to the work of the checks below.
+        // The search may take only a limited number of steps, its budget. `step` counts the
+        // estimated work of the checks below, and fails once the budget is spent.
         self.step(capacity_checks + other_checks / 2)?;
         Ok(self.is_tolerated(current, index)
             && self.meets_constraints(current, index)
@@ -254,7 +258,7 @@ impl<'a> Search<'a> {
             .remaining_counters
             .entry(pool_index)
             .or_insert_with(|| {
-                // Allocated devices of other nodes consume the pool's counters too.
+                // Subtract for all allocated devices of the pool, including those of other nodes.
                 let allocated = pool
                     .devices
                     .iter()
@@ -323,7 +327,8 @@ impl<'a> Search<'a> {
                 .or_default()
                 .pop();
         }
-        // This comes last, because `pick_consumes_counters` must not see the undone pick.
+        // Counters are given back only if the device has no pick left, so this must come after the
+        // pick has been removed.
         self.update_counters(index, CounterChange::Release);
     }
 }

@@ -26,10 +26,12 @@ use crate::cache::pod::{needs_node, uid_of};
 use crate::devices::grant::Grants;
 use crate::engine::step::AllocationOutcome;
 
-/// The most writes to one object. Two are needed without conflicts, and the rest are retries.
+/// The most writes to one object. A new allocation takes two: one adds the claim's finalizer, and
+/// one sets its status. The rest are retries after conflicts.
 const MAX_WRITES: u32 = 12;
-/// The most retries, a second apart, of a write that timed out. If this leader commits nothing for
-/// that long, it has been replaced as leader, and so its writes can no longer take effect.
+/// The most retries, a second apart, of a write that timed out. It is safe to give up after that
+/// many. A server that has committed nothing for so long is no longer the leader, and the writes of
+/// a former leader cannot take effect.
 const MAX_TIMEOUT_RETRIES: u32 = 120;
 
 /// A lock for each ResourceClaim. If several pods share a claim, their writes to it are made one at
@@ -61,13 +63,13 @@ impl StepExecutor {
         }
     }
 
-    /// Allocates and reserves each of the pod's claims, and returns their names. `newest` is raised
-    /// to the newest revision of those claims.
+    /// Allocates and reserves each of the pod's claims, and returns their names. Raises
+    /// `newest_revision` to the newest revision of those claims.
     async fn grant(
         &self,
         pod: &Pod,
         grants: &Grants,
-        newest: &mut Revision,
+        newest_revision: &mut Revision,
     ) -> Result<BTreeSet<String>, String> {
         let mut names = BTreeSet::new();
         let mut extended = None;
@@ -83,12 +85,12 @@ impl StepExecutor {
                 });
             }
             // Compute the next write from the stored claim, or `None` once no write is needed.
-            let next = |snapshot: &Snapshot| {
+            let next_claim_write = |snapshot: &Snapshot| {
                 let entry = snapshot
                     .entry(&ResourceClaim::resource_type().key(&name.namespace, &name.name));
                 let entry =
                     entry.ok_or_else(|| format!("claim {name} got deleted in the meantime"))?;
-                *newest = entry.revision.max(*newest);
+                *newest_revision = entry.revision.max(*newest_revision);
                 let stored = entry
                     .decode::<ResourceClaim>()
                     .map_err(|error| error.to_string())?;
@@ -97,11 +99,11 @@ impl StepExecutor {
                 grant.next_write(&stored, pod)
             };
             let _guard = self.claim_locks.take(&name).await;
-            self.converge(&name, next).await?;
+            self.converge(&name, next_claim_write).await?;
             names.insert(name.name);
         }
         // Record the claim for extended resources, if there is one, in the pod's status.
-        let next = |snapshot: &Snapshot| {
+        let next_pod_write = |snapshot: &Snapshot| {
             let mut pod = Pod::clone(&*pending_pod(pod, snapshot)?);
             let status = &mut pod
                 .status
@@ -113,7 +115,7 @@ impl StepExecutor {
             status.clone_from(&extended);
             Ok(Some(Action::update_status(&pod)))
         };
-        self.converge(&name_of(pod), next).await?;
+        self.converge(&name_of(pod), next_pod_write).await?;
         Ok(names)
     }
 
@@ -185,6 +187,8 @@ impl StepExecutor {
                 // Not Found and Conflict decide the outcome too.
                 Err(error) => matches!(error.code, 404 | 409),
             };
+            // The write that timed out may be the one that was committed. So stop only once the
+            // local store has caught up and would show that write.
             if is_decided && self.store.fresh_snapshot().await.is_ok() {
                 break;
             }
