@@ -139,13 +139,13 @@ impl<'a> Datastore<'a> {
         let is_mount = self.is_mount()?;
         // An empty mount point or symlink means that the administrator wants the store on another
         // disk, so the new store is written inside `db`.
-        let is_inside = (is_mount || db.is_symlink()) && !caravel_store::contains_datastore(&db);
+        let is_inside_db = (is_mount || db.is_symlink()) && !caravel_store::contains_datastore(&db);
         ensure!(
-            is_inside || !is_mount,
+            is_inside_db || !is_mount,
             "{} is a mount point and cannot be replaced: mount its parent instead",
             db.display()
         );
-        let (partial, committed) = if is_inside {
+        let (partial, committed) = if is_inside_db {
             (PARTIAL_INSIDE, COMMITTED_INSIDE)
         } else {
             (PARTIAL, COMMITTED)
@@ -166,7 +166,7 @@ impl<'a> Datastore<'a> {
             self.failpoint()?;
             // This rename is the commit.
             self.rename(partial, committed)?;
-            if is_inside {
+            if is_inside_db {
                 self.move_up()?;
             }
             self.complete(committed, cluster)
@@ -206,15 +206,16 @@ impl<'a> Datastore<'a> {
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
         // A restored cluster gets a higher *generation* number than the original, which shows which
-        // one is newer. Using the current time as the minimum also orders two restores of the same
-        // snapshot.
+        // one is newer. If that number were only incremented, two restores of one snapshot would
+        // get the same generation. So the generation is at least the current time in seconds.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         // The new cluster must not reuse a revision of an earlier cluster.
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::trusted(),
         ));
-        // `restored` will then include the cluster's settings, which are cached in a file below.
+        // Ask the restore to return the record with the cluster's settings. After the restore, they
+        // are cached in a file in the new store's directory.
         backup.capture.push(Cache::datastore_key());
         let mut store = self.store(name);
         if let Some(keys_dir) = keys_dir {
@@ -238,15 +239,15 @@ impl<'a> Datastore<'a> {
         Ok(restored.cluster)
     }
 
-    /// Completes a replacement that was interrupted. Release 0.5.0 committed a store without
-    /// opening it first, so the store may be unusable. An unusable store is set aside.
+    /// Completes a replacement that was interrupted after its commit. Release 0.5.0 committed a
+    /// store without opening it first, so the store may be unusable. Such a store is set aside.
     fn resume(&self, committed: &str) -> Result<()> {
         self.ensure_stopped()?;
-        let is_inside = committed == COMMITTED_INSIDE;
-        if is_inside {
+        let is_inside_db = committed == COMMITTED_INSIDE;
+        if is_inside_db {
             self.move_up()?;
         }
-        let new_store = self.store(if is_inside { CURRENT } else { committed });
+        let new_store = self.store(if is_inside_db { CURRENT } else { committed });
         match backup::open_restored(&new_store) {
             Ok(cluster) => {
                 tracing::warn!("completing an interrupted restore or reset");
@@ -254,7 +255,7 @@ impl<'a> Datastore<'a> {
             }
             Err(error) => {
                 // Reverse `move_up`, and rename the store to `*.failed-TIME`.
-                if is_inside {
+                if is_inside_db {
                     self.move_down(committed)?;
                 }
                 let failed = self.free_name(&committed.replace("committed", "failed"))?;
@@ -285,6 +286,7 @@ impl<'a> Datastore<'a> {
     /// a crash during the replacement.
     fn undo(&self, old_enrollment: &SavedFiles, old_keys: &SavedFiles) -> Result<()> {
         let renames = self.renames.take();
+        // The first rename is the commit. Before it, the old store and enrollment are untouched.
         if let Some((commit, after_commit)) = renames.split_first() {
             for Rename { from, to } in after_commit.iter().rev() {
                 // The parent may be `db/restore.committed`, which `complete` has removed.

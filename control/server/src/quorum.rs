@@ -121,7 +121,8 @@ pub(crate) fn decide(
             enrollment.cluster,
             enrollment.id
         ),
-        // The server has received its ID, but has not created its store yet.
+        // The server has received its ID from an existing cluster, but has not created its store
+        // yet. (A `founder` is the server that creates a cluster.)
         (_, Some(enrollment)) if !enrollment.admitted && !enrollment.founder => {
             Start::Join(enrollment)
         }
@@ -146,8 +147,8 @@ pub(crate) struct Quorum {
 /// Opens the store and registers this server. Returns once a majority has confirmed its membership.
 ///
 /// # Errors
-/// A failure that waiting cannot fix: a damaged or foreign disk, a refused token, or a
-/// server that was removed.
+/// A failure that waiting cannot fix: a store that is damaged or belongs to another cluster, a
+/// refused token, or a server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
     let data_dir_lock = caravel_host::blocking(|| Datastore::lock(config))?;
@@ -163,7 +164,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         Start::Return(enrollment) => enrollment,
         Start::Join(enrollment) => Some(enrollment),
         Start::RequestId => {
-            // The server restarts, so that the cluster's settings take effect.
+            // `request_id` also saves the cluster's settings, which take effect only at a restart.
             request_id(config, &transport).await?;
             return Err(RestartNeeded.into());
         }
@@ -185,12 +186,14 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         etc: etc.clone(),
     };
     let me = this_member(config, &store);
-    // The other servers are found through the members at the time of the join, and `--join`.
+    // To find the other servers, use the addresses that were saved at the join, and `--join`.
     let peers = peers_at_join(enrollment.as_ref());
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
     // The registration makes this server a voter. It may wait a long time for a quorum.
     if let Err(error) = renewal.keep_valid_during(registration).await {
+        // If the cluster has refused an unfinished join and the server now has a different token,
+        // move the data away and restart, to join from the beginning. Other errors are fatal.
         let may_join_again = error.is::<Refused>() && has_new_token(config, enrollment.as_ref());
         if !may_join_again {
             return Err(error);
@@ -418,8 +421,8 @@ async fn peer_certificate(
             None => bail!(NO_TLS),
         },
     };
-    // This replica may have lost the entries of a CA rotation, and so have an outdated CA that the
-    // other servers no longer trust.
+    // This replica may have lost the log entries of a CA rotation. The other servers would reject a
+    // certificate from its outdated CA, so keep the saved certificate, which is from the newer CA.
     if let Ok(Some(tls)) = saved_certificate(etc, enrollment)
         && is_from_unknown_rotation(&tls, &authority)
     {

@@ -27,8 +27,9 @@ use tokio::time::{sleep, timeout};
 const TICK: Duration = Duration::from_secs(1);
 /// The interval between comparisons while this server's clock is right.
 const PERIOD: Duration = Duration::from_secs(10);
-/// If this server reaches no other server for this long, it trusts its own clock again. The time
-/// that it adopted earlier may be outdated, and may be the reason why its connections fail.
+/// If this server reaches no other server for this long, it trusts its own clock again. Otherwise
+/// it could be stuck with a wrong time from the others: that time can make their certificates look
+/// expired, and without a connection it would never be corrected.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 const REMEDY: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
@@ -36,7 +37,7 @@ const REMEDY: &str = "synchronize the clocks with NTP (systemd-timesyncd or chro
 enum Cause {
     /// A certificate has expired. The field is the warning's text.
     Expired(String),
-    /// The TLS error does not always reveal an expired certificate.
+    /// The error names no cause. A certificate may still have expired, so the call is soon retried.
     Unexplained,
 }
 
@@ -114,6 +115,7 @@ impl Clocks {
         let mut failed_before = std::mem::take(&mut self.failing);
         let previous_response = self.last_response;
         for (member, response) in others.iter().zip(responses) {
+            // The outer error is the timeout, and the inner one is the call's failure.
             match response {
                 Ok(Ok(times)) => {
                     self.last_response = Instant::now();
@@ -203,11 +205,13 @@ fn adopt(peers: &[Clock], servers: usize) {
         signing_time: signing_time::now(),
     };
     let time = median::time(own, peers, clock::trusted());
-    // From now on, `clock::trusted()` follows this time unless the machine's clock agrees.
+    // From now on, `clock::trusted()` returns the machine's clock while that is close to this time,
+    // and otherwise this time, which keeps advancing.
     clock::set_expected(time);
     let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
-    // If a majority confirms this time, forget any later signing time that a wrong clock caused.
+    // A clock that was ahead may have pushed the signing time into the future. If a majority of the
+    // servers confirms this time, set the signing time back to it.
     if median::is_confirmed(time, peers, servers) {
         signing_time::reset(time);
     }

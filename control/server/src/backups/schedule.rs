@@ -113,8 +113,9 @@ impl Schedule {
     /// Saves snapshots for ever, and publishes each in `newest`. The first snapshot is saved after
     /// a tenth of the interval, so that a server that restarts often still saves snapshots.
     async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
-        // A `Warning` is shown to operators until it is dropped. Each attempt replaces the list,
-        // which at first reports a failed trial from before this restart.
+        // A `Warning` is shown to operators for as long as it is in `warnings`. Each attempt to
+        // save clears that list. Until the first attempt, the list reports a failed trial from
+        // before this restart, if there was one.
         let earlier_failure = newest.borrow().as_ref().and_then(unproven_message);
         let mut warnings = Vec::from_iter(earlier_failure.map(unproven_warning));
         let mut wait = self.interval / 10;
@@ -168,6 +169,7 @@ impl Schedule {
     /// 4. If it succeeds, delete the snapshots beyond the retention count.
     pub(super) async fn save(&self, store: &Store) -> Result<Saved> {
         let created = caravel_api::time::now().as_second().unsigned_abs();
+        // `head` is the snapshot's metadata, and `pieces` are the chunks of the file.
         let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
         let path = self.dir.join(file_name(&head));
         let (dir, newest, keep) = (self.dir.clone(), head.clone(), self.retention);
@@ -227,8 +229,8 @@ fn run_and_record_trial(
             tracing::warn!(path = %file.display(), %error, "the proof of a snapshot cannot be recorded");
         }
     };
-    // Record a failure in advance. If the trial crashes the server, the next start then
-    // does not repeat the trial.
+    // Record a failure in advance. If the trial crashes the server, the next start finds that
+    // failure. Without it, the next start would repeat the trial and could crash again.
     record(&Proof::Failed(
         "its trial restore has not finished".to_owned(),
     ));

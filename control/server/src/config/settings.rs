@@ -8,6 +8,9 @@
 //!    quorum.
 //! 2. Once there is a quorum, [`reconcile`] writes the edits to the stored [`Record`], and takes
 //!    the cluster's current values from that record.
+//!
+//! Three sets of values occur below. `given` has those in this server's flags, environment or file,
+//! `values` in the cache or record has the cluster's, and `running` has those that the server uses.
 
 pub(crate) mod cache;
 pub(crate) mod drift;
@@ -111,6 +114,7 @@ impl ServerConfig {
         for setting in table::of_kind(Kind::Fixed) {
             setting.set(&mut edited, setting.value(&cache.values));
         }
+        // If no edit remains, the inherited values themselves fail here, and no edit is to blame.
         let has_other_edits = edited != table::with_defaults(&cache.values);
         if has_other_edits {
             self.with_usable_values(&edited).context(CONTRADICTION)?;
@@ -140,6 +144,7 @@ impl ServerConfig {
     fn apply(&mut self, values: &Values) -> Result<(), InvalidValue> {
         self.cluster = ClusterSettings::from_values(values)?;
         self.settings.running = table::with_defaults(values);
+        // A listener on `0.0.0.0` cannot serve an IPv6 API address, so listen on `::` instead.
         let needs_ipv6 = self.cluster.api_address.is_some_and(|ip| ip.is_ipv6());
         if needs_ipv6 && self.listen.ip().is_unspecified() {
             self.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
@@ -198,7 +203,7 @@ fn is_temporary(error: &anyhow::Error) -> bool {
 
 async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<ServerConfig> {
     let snapshot = store.fresh_snapshot().await?;
-    let before = Record::load(&snapshot)?;
+    let stored_record = Record::load(&snapshot)?;
     // The record keeps a report of each server's given settings. Comparing this server's new report
     // with its previous one reveals the edits.
     let own_report = Report {
@@ -209,13 +214,18 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     };
     // `usage` describes the network settings that existing objects depend on.
     let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
-    let mut merged = merge::merge(&before, own_report, &record::members(&snapshot)?, &usage);
+    let mut merged = merge::merge(
+        &stored_record,
+        own_report,
+        &record::members(&snapshot)?,
+        &usage,
+    );
     // Refuse edits that do not work together with the cluster's other values.
     if !merged.changes.is_empty() {
         let checked = config.with_usable_values(&merged.running);
         checked.context(CONTRADICTION)?;
     }
-    if merged.record != before {
+    if merged.record != stored_record {
         let mut txn = merged.record.replacing(&snapshot)?;
         // Nodes learn `pod-encryption` from an annotation, which must change in the same
         // transaction as the record. Otherwise a crash between the two writes would leave the
@@ -231,7 +241,8 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     for change in &merged.changes {
         tracing::info!("{change}");
     }
-    // The cluster has no values until every server has stored its report.
+    // The record has no cluster-wide values until every server has stored its report. Until then,
+    // there is nothing to inherit.
     if merged.record.values.is_none() {
         return Ok(config.clone());
     }

@@ -30,7 +30,8 @@ use std::time::{Duration, Instant};
 /// row have seen it.
 const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
-/// Pruning waits until two scans in a row find the same directory, but for at most this many scans.
+/// Pruning waits until two scans in a row find the same files. If the directory keeps changing for
+/// this many scans, pruning goes ahead anyway.
 const MAX_UNSETTLED_SCANS: u32 = 30;
 /// How long a file must stay unchanged before it is pruned. A half-written file may be valid YAML
 /// that lacks some of its objects.

@@ -101,11 +101,11 @@ impl Tasks {
         while self.join_set.try_join_next().is_some() {
             // A finished task stays in the set until it is joined.
         }
-        let mut previous = std::mem::take(&mut self.by_operation);
+        let mut unmatched = std::mem::take(&mut self.by_operation);
         for (volume, operation) in active {
             let annotation = operation.request.annotation();
             let key = (volume.clone(), annotation, operation.id);
-            let task = match previous.remove(&key) {
+            let task = match unmatched.remove(&key) {
                 Some(task) if !task.is_finished() => task,
                 _ => {
                     let record = Record {
@@ -123,7 +123,7 @@ impl Tasks {
             self.by_operation.insert(key, task);
         }
         // The remaining tasks belong to operations that are no longer active.
-        previous.values().for_each(AbortHandle::abort);
+        unmatched.values().for_each(AbortHandle::abort);
     }
 }
 

@@ -37,7 +37,8 @@ pub(crate) fn range() -> KeyRange {
     KeyRange::prefix(PREFIX)
 }
 
-/// Identifies a key. The fingerprint distinguishes keys that got the same ID.
+/// Identifies a key. Two servers that begin a rotation at once may give the same ID to different
+/// keys, so the fingerprint is compared too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyRef {
     pub id: u32,

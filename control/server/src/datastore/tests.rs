@@ -3,6 +3,9 @@
 //! The new store is written to the directory `PARTIAL`, renamed to `COMMITTED`, and then takes the
 //! place of `CURRENT`. `Datastore::lock` completes or discards an interrupted replacement, so
 //! locking again simulates a restart.
+//!
+//! The *enrollment* is the set of files that identify the server as a member of a cluster. A
+//! restore creates a new cluster with a new identity, so it replaces the enrollment too.
 
 use super::*;
 use caravel_api::{Encoded, Key};
@@ -110,7 +113,8 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
             done >= STEPS_TO_COMMIT
         );
         if done < STEPS_TO_COMMIT {
-            // The uncommitted store was discarded, so the restore can run again.
+            // The uncommitted store was discarded, so the restore can run again. It returns `None`,
+            // because there is no old store to move aside.
             let backup = Survivor::read(&locked.store("source")).unwrap().backup;
             assert_eq!(locked.replace(backup, None, &mut |_| ()).unwrap(), None);
         }
@@ -199,6 +203,7 @@ async fn a_failure_at_any_step_changes_nothing() {
         for step in 0.. {
             locked.steps_before_failure.set(Some(step));
             let Err(error) = replace(&snapshot) else {
+                // Guard against a test that passes because hardly any failure was injected.
                 assert!(step > 4, "{machine}");
                 break;
             };
@@ -236,6 +241,7 @@ async fn a_committed_store_that_cannot_be_opened_does_not_block_another_restore(
         // The restart has set the unusable store aside, without touching the enrollment, the keys
         // or the intact store. Another restore then succeeds.
         assert_eq!(tree(&config.etc_dir), before);
+        // `db` still has a store, unless the unusable store was the one in `db`.
         assert_eq!(
             caravel_store::contains_datastore(&locked.path(CURRENT)),
             name != CURRENT

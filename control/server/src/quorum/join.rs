@@ -129,8 +129,8 @@ impl JoinService {
             check_revocation(&self.store.snapshot(), &user).map_err(|revoked| {
                 Status::unauthenticated(format!("{revoked}: {}", Denial::Deleted.remedy()))
             })?;
-            // Keep the certificate's UID. Only a join token may obtain the stored UID, because a
-            // revoked machine could otherwise get the new UID by renewing.
+            // A renewal keeps the UID of the old certificate, and does not read the stored UID.
+            // Otherwise a machine that was just revoked could get the new UID without a token.
             let uid = user.uid;
             return Ok(Machine { node, uid });
         }
@@ -198,8 +198,9 @@ impl JoinService {
                 .iter()
                 .filter_map(|name| name.parse::<IpAddr>().ok()),
         );
-        // An IP among the TLS SANs may be a router's, so it is only an *alias* of a server. The IP
-        // counts as a server's own address if the request comes from it and it is on this machine.
+        // `servers` has the addresses that certainly belong to a server. `aliases` has the IPs
+        // among the TLS SANs, which may belong to a router in front of the servers. An alias is
+        // added to `servers` if the request comes from that IP and this machine has that IP.
         let from = from.map(|from| from.to_canonical());
         if let Some(from) = from
             && aliases.contains(&from)
@@ -294,8 +295,8 @@ impl JoinService {
         // person picks is `server-token`, which alone has `Scope::Any`. All others are random.
         let is_chosen = id == CHOSEN_ID
             || stored_token(&local, id).is_some_and(|token| token.scope == Scope::Any);
-        // A secret is weak if it is short. A long attempt needs no limit, because it can match only
-        // a long secret, which cannot be guessed.
+        // `is_weak` checks whether the text that the caller sent is short. Only such attempts are
+        // limited, because a long text can match only a long secret, which cannot be guessed.
         let is_limited = is_chosen && is_weak(secret);
         if self.check_rate_limited(from, is_limited, check)?.is_none() {
             return Ok(None);
@@ -434,13 +435,14 @@ impl Join for JoinService {
         if renews {
             let holder = Caller {
                 expired: expired_validity,
-                // Compare only the node's own address, which comes first. A clone of the machine
-                // would have the same external addresses.
+                // `may_renew` detects a cloned machine by its different address. A clone has the
+                // same external addresses, so pass only the node's own address, which comes first.
                 addresses: addresses.get(..1).unwrap_or_default(),
                 boot_id: &request.boot_id,
             };
             self.may_renew(node, &holder)?;
         }
+        // A `Claim` is the name and the addresses that the node wants in its certificate.
         let claim = Claim {
             node,
             addresses: &addresses,
@@ -463,6 +465,7 @@ impl Join for JoinService {
                 .sign_node_service(service, &machine, csr)
                 .map_err(unusable),
         };
+        // A certificate that is valid from 1970 works even on a machine whose clock is far behind.
         let start = if request.backdate {
             NotBefore::Epoch
         } else {

@@ -70,7 +70,7 @@ impl fmt::Display for Name {
 }
 
 /// Returns the names to delete so that `keep` scheduled snapshots of `newest`'s cluster and server
-/// remain. `newest` is never deleted, even if the clock was set back.
+/// remain. `newest` was just uploaded, and is never deleted, even if the clock was set back.
 ///
 /// Proven and unproven snapshots are counted separately, so an unproven snapshot never displaces a
 /// proven one. In these examples, `keep` is 2, and the last snapshot is `newest`:
@@ -89,12 +89,14 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
         name.cluster == newest.cluster && name.server == newest.server && name != newest
     });
     names.sort_by_key(|name| (name.revision, name.created));
-    // The two kinds are proven and unproven. `same_kind` is the kind of `newest`.
+    // If `newest` is proven, `same_kind` has the proven snapshots and `other_kind` the unproven
+    // ones. Otherwise it is the other way round.
     let (same_kind, other_kind): (Vec<_>, Vec<_>) = names
         .into_iter()
         .partition(|name| name.is_unproven == newest.is_unproven);
-    // The bucket has a higher revision than `newest` if a restarted server has lost its latest
-    // local file, and uploads an older one. The highest revision then stays even if `keep` is 1.
+    // A restarted server may have lost its latest snapshot file, and so uploads an older one as
+    // `newest`. With a `keep` of 1, that upload would delete the snapshot with the latest data from
+    // the bucket. So the highest revision is kept too.
     let has_higher_revision = same_kind
         .last()
         .is_some_and(|name| name.revision > newest.revision);
@@ -162,7 +164,7 @@ mod tests {
             (4, 3, 2, &[]),
             // A proven snapshot also makes the older unproven ones expire.
             (5, 4, 2, &[0, 2, 3]),
-            // The highest revision stays, although `newest` has a lower one.
+            // `newest` has the lowest revision. Of the proven 1 and 4, only the higher stays.
             (5, 0, 1, &[1]),
         ] {
             let expected = Vec::from_iter(deleted.iter().map(|at: &usize| names[*at].clone()));

@@ -1,8 +1,9 @@
 //! Watches the stored cluster-wide settings (the [`Record`]) while a server runs, and keeps the
 //! server's local copy of them (the [`Cache`]) up to date.
 //!
-//! It also raises a warning if a stored value differs from the value that this server is running
-//! with, or from the value that is given in the server's own configuration.
+//! It also raises a warning if the three values of a setting disagree. The *stored* value is in the
+//! datastore, the *given* value is in this server's own configuration, and the *running* value is
+//! the one that this server started with.
 
 use super::cache::Cache;
 use super::joining::difference;
@@ -73,27 +74,28 @@ impl SettingsWatcher {
 
     fn try_check(&mut self) -> anyhow::Result<()> {
         let snapshot = self.store.snapshot();
-        let mut stored = Record::load(&snapshot)?;
+        let mut stored_record = Record::load(&snapshot)?;
         let members = record::members(&snapshot)?;
-        // Each server stores a report of its given settings. Ignore the reports of former members.
-        // An incarnation is the random ID of a member's data directory.
-        stored
+        // Each server stores a report of its given settings. Ignore the reports of servers that
+        // have left the cluster. `members` lists each current server by its incarnation, which is
+        // the random ID of its data directory.
+        stored_record
             .servers
             .retain(|report| members.contains(&report.incarnation));
-        if self.last_checked.as_ref() == Some(&stored) {
+        if self.last_checked.as_ref() == Some(&stored_record) {
             return Ok(());
         }
-        self.last_checked = Some(stored.clone());
+        self.last_checked = Some(stored_record.clone());
         caravel_host::blocking(|| {
-            let mut found = findings(&stored, &self.config);
+            let mut found = findings(&stored_record, &self.config);
             // Only the leader checks the nodes.
-            if let Some(values) = &stored.values
+            if let Some(values) = &stored_record.values
                 && self.store.leadership().borrow().is_some()
             {
                 found.extend(nodes_outside_cluster_cidr(values, &Usage::of(&snapshot)));
             }
             self.update_warnings(found);
-            self.update_cache(&stored)
+            self.update_cache(&stored_record)
         })
     }
 
@@ -153,7 +155,8 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Finding> {
     for setting in table::inherited() {
         let (name, stored) = (setting.name, setting.value(values));
         let running = setting.value(&config.settings.running);
-        // Settings of these two kinds take effect on the nodes, whatever this server runs with.
+        // Settings of these two kinds take effect on the nodes, not on this server. An outdated
+        // running value is therefore no reason to restart the server.
         let is_for_nodes = matches!(setting.kind, Kind::Annotation | Kind::Node);
         let given = config.settings.given.get(name);
         if running != stored && !is_for_nodes {

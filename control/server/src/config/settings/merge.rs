@@ -26,11 +26,12 @@ pub(super) struct Merged {
 }
 
 /// Adds the starting server's report, `own`, to the record, and applies its edits. `members` has
-/// the incarnations of all members, oldest first.
+/// the incarnations of all members, oldest first. `usage` describes the existing Services and
+/// nodes, with which the settings must fit.
 ///
 /// A new or upgraded cluster has no values yet. They are chosen once every member has reported.
-pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &Usage) -> Merged {
-    let mut record = before.clone();
+pub(super) fn merge(stored: &Record, mut own: Report, members: &[u64], usage: &Usage) -> Merged {
+    let mut record = stored.clone();
     // Drop this server's previous report, and the reports of former members.
     record.servers.retain(|report| {
         report.incarnation != own.incarnation && members.contains(&report.incarnation)
@@ -38,8 +39,8 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     let mut running = table::with_defaults(&own.given);
     let mut changes = Vec::new();
     if let Some(values) = &mut record.values {
-        let previous = given_at_last_start(before, &own, members);
-        running = edited(values, &previous, &own.given);
+        let given_last_time = given_at_last_start(stored, &own, members);
+        running = edited(values, &given_last_time, &own.given);
         // *Fixed* settings, such as the Service CIDR, change only if the existing objects allow it.
         if !usage.allows(values, &running) {
             refuse_fixed(values, &mut running, &mut own.given);
@@ -82,19 +83,25 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
 
 /// Returns the settings against which the starting server's report, `own`, is compared to find its
 /// edits.
-fn given_at_last_start(before: &Record, own: &Report, members: &[u64]) -> Values {
-    let mut previous = match before.report(own.incarnation) {
+fn given_at_last_start(stored: &Record, own: &Report, members: &[u64]) -> Values {
+    let mut previous = match stored.report(own.incarnation) {
         Some(report) => report.given.clone(),
-        // A lone server without a report has just been restored or reset.
-        None if members.len() == 1 => before.before_restore(&own.name, &own.given),
+        // A lone server without a report has just been restored or reset, which changed its
+        // incarnation. Use the report that the record has under the server's name.
+        None if members.len() == 1 => stored.before_restore(&own.name, &own.given),
         // This is a server's first start after joining, at which nothing counts as an edit.
         None => own.given.clone(),
     };
-    // Earlier releases left the settings that nodes inherit out of a server's report. At the first
-    // start after an upgrade, these settings must not count as edits. Otherwise, values that were
-    // meant for this server's own node would reach all nodes.
-    let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
-    if before.servers.iter().any(is_upgraded) {
+    // Earlier releases left the defaults for nodes (`Kind::Node`) out of a server's report. At the
+    // first start after an upgrade, these settings must not count as edits. Otherwise, values that
+    // were meant for this server's own node would reach all nodes.
+    let is_own_report_from_earlier_release =
+        |report: &Report| report.name == own.name && !report.has_node_settings;
+    if stored
+        .servers
+        .iter()
+        .any(is_own_report_from_earlier_release)
+    {
         for setting in table::of_kind(Kind::Node) {
             if let Some(value) = own.given.get(setting.name) {
                 setting.set(&mut previous, value.clone());
@@ -107,6 +114,7 @@ fn given_at_last_start(before: &Record, own: &Report, members: &[u64]) -> Values
 /// For each setting that the starting server has removed, puts another server's value into
 /// `running` in place of the default.
 fn prefer_other_servers(values: &Values, running: &mut Values, given: &Values, others: &[Report]) {
+    // `inherited` yields every setting that servers take from the cluster's values.
     for setting in table::inherited() {
         let (name, old) = (setting.name, setting.value(values));
         let was_removed = !given.contains_key(name) && setting.value(running) != old;
@@ -152,8 +160,9 @@ pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Valu
         match (previous.get(setting.name), given.get(setting.name)) {
             // The server has added or changed the setting.
             (old, Some(new)) if old != Some(new) => setting.set(&mut result, new.clone()),
-            // The server has removed the setting. Some settings then return to their default, but
-            // not if the removed value was already outdated.
+            // The server has removed the setting. Some settings then return to their default. But
+            // if the cluster has another value by now, this server's value was not in use, and
+            // removing it changes nothing.
             (Some(old), None) if setting.resets() && *old == setting.value(values) => {
                 setting.set(&mut result, setting.default());
             }

@@ -10,7 +10,8 @@
 use super::network::{Usage, node_config};
 use super::*;
 
-/// The incarnations of a cluster's members.
+/// The members of a cluster. A server is identified by its *incarnation*, the ID of its data
+/// directory.
 const THREE_SERVERS: &[u64] = &[1, 2, 3];
 
 /// Parses `name=value name=value`.
@@ -37,9 +38,8 @@ fn usage() -> Usage {
     }
 }
 
-/// A server's report about its configuration. An incarnation is the ID of a data directory, and
-/// a restore creates a new one. In these tests, the incarnation's last digit names the server, so
-/// 11 is server 1 after a restore.
+/// A server's report about its configuration. A restore gives a server a new incarnation. In these
+/// tests, the incarnation's last digit names the server, so 11 is server 1 after a restore.
 fn report(incarnation: u64, given: &str) -> Report {
     Report {
         name: format!("server-{}", incarnation % 10),
@@ -137,8 +137,9 @@ const DUAL_STACK: &str =
 #[test]
 fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
     for (given, is_accepted) in [
-        // The node's range, 10.52.1.0/24, is outside both the default CIDR and the next row's.
+        // Removing a fixed setting from the file leaves its value as it is.
         ("", false),
+        // The node's range, 10.52.1.0/24, is outside this CIDR.
         ("cluster-cidr=10.62.0.0/16", false),
         ("cluster-cidr=10.52.0.0/15", true),
         ("service-cidr=10.53.0.0/16", false),
@@ -154,7 +155,8 @@ fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
         let expected = with_defaults(if is_accepted { given } else { CUSTOM_CIDR });
         assert_eq!(start_only_server(&mut record, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
-        // Without nodes, Services and pods, every change is accepted.
+        // Without nodes, Services and pods, every change is accepted. A row without `cluster-cidr`
+        // keeps `CUSTOM_CIDR`, because a fixed setting never returns to its default by itself.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
         assert_eq!(
             emptied.running,
@@ -188,6 +190,7 @@ fn upgraded_servers_keep_their_values_until_all_have_reported() {
 
 #[test]
 fn an_upgraded_cluster_with_pods_cannot_change_to_a_non_default_domain() {
+    // An upgraded cluster has no stored domain until a server is given one that is accepted.
     for (given, has_pods, stored) in [
         ("", true, None),
         ("cluster-domain=home.test", true, None),
@@ -238,7 +241,8 @@ fn an_edit_is_checked_against_the_inherited_settings() {
 fn a_restored_server_inherits_unless_its_file_was_edited() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
     // At the time of the snapshot, server 1 was given `old`, and server 2 had changed the cluster
-    // to `new`. Each row restores it on one server. For servers 2 and 3, `old` is an edit.
+    // to `new`. Each row restores it on one server. Server 1 was already given `old`, so it
+    // inherits `new`. Servers 2 and 3 were not, so for them `old` is an edit.
     for (server, given, expected) in [
         (12, "", new),
         (11, old, new),
@@ -349,6 +353,7 @@ fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade()
     let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
     let mut record = new_cluster("");
     // Simulate the report of an earlier release, which omitted the settings that nodes inherit.
+    // A value that is given at the upgrade was meant for the server's own node, and is not an edit.
     record.servers[0].has_node_settings = false;
     for (why, given, inherited) in [
         ("upgraded", cni, ""),

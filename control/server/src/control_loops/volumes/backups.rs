@@ -4,6 +4,9 @@
 //!
 //! Two annotations on the PersistentVolume hold the results. The [`Record`] has the progress of one
 //! operation, and the [`Status`] describes the volume's backups.
+//!
+//! A backup is *checked* if a node has found all its data files in the repository. It is *verified*
+//! if a node has restored it as a test.
 
 use caravel_api::{ObjectMetaExt as _, time};
 use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
@@ -99,7 +102,7 @@ pub(super) async fn back_up(
     let started = time::now();
     let status = Status::of(volume);
     let has_repository_changed = status.other_repository(&class.policy.repository).is_some();
-    // The part of the repository that this backup also reads back, to check it.
+    // The part of the repository whose contents this job also reads back, to detect damage.
     let read_data = rotation::next(&status, &class.policy, started);
     let work = Work::Backup {
         repository,
@@ -107,6 +110,7 @@ pub(super) async fn back_up(
         max_pause: class.policy.max_pause,
         has_backups: last_backup(volume).is_some() && !has_repository_changed,
         read_data,
+        // After damage, the last backup cannot be trusted, so the node reads every file again.
         saves_all_files: status.damage.is_some(),
     };
     let outcome = Jobs::new(record, volume).run(node, work).await?;
@@ -273,6 +277,8 @@ pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, e
             .is_some_and(|last| id.starts_with(&last.id))
     };
     let failed_on_node = matches!(error, StepError::Job(..));
+    // A failed backup, or a failed verification of the newest backup, always casts doubt. A restore
+    // of the last backup, or a listing, does so only if the job itself failed on the node.
     let casts_doubt = match request {
         Request::Backup | Request::Verify { backup: None } => true,
         Request::Restore { backup } => is_last(backup) && failed_on_node,

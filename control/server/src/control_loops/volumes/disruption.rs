@@ -10,11 +10,12 @@ use caravel_controllers::query::selectors::selecting;
 use caravel_controllers::storage::indexes::pods_of;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-/// The limits on the pods per claim and the budgets per pod that are considered. Without them, a
-/// tenant could create any number of both.
+/// The limits on the pods per claim and the budgets per pod that are considered. A tenant can
+/// create any number of both, so the work would otherwise be unbounded.
 const MAX_PODS: usize = 32;
 const MAX_BUDGETS: usize = 8;
 
+/// The pods that a backup of `claim` would pause, and a budget that does not allow that now.
 #[derive(Default)]
 pub(super) struct Disruption {
     pub claim: ObjectName,
@@ -64,7 +65,8 @@ impl Disruption {
         let shortfalls = paused_by_budget
             .into_iter()
             .filter_map(|(name, paused)| find_shortfall(cluster, name, paused, replicas));
-        // Prefer a temporary shortfall, because waiting helps with that one.
+        // Only one shortfall is kept. A temporary one is preferred (`false` sorts first), because
+        // the backup can wait for it to end.
         disruption.shortfall = shortfalls.min_by_key(|shortfall| shortfall.is_permanent);
         disruption
     }
@@ -123,9 +125,10 @@ fn find_shortfall(
     if allowed.is_some_and(|allowed| allowed >= paused) {
         return None;
     }
-    // This many disruptions would be allowed if all pods were ready. With an integer
-    // `minAvailable`, `expectedPods` counts only the pods that exist, so it is too low while a pod
-    // is being replaced. `replicas` keeps such a temporary shortfall from looking permanent.
+    // Compute how many disruptions would be allowed if all pods were ready. With an integer
+    // `minAvailable`, `expectedPods` counts only the pods that exist. While a pod is being
+    // replaced, that count is too low, and a temporary shortfall would look permanent. So the
+    // workload's `replicas` is used if it is larger.
     let max_disruptions = status.and_then(|status| {
         let all_pods = status.expected_pods?.max(replicas);
         all_pods.checked_sub(status.desired_healthy?)

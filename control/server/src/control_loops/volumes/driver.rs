@@ -69,7 +69,8 @@ async fn step(
     let jobs = Jobs::new(record, volume);
     // `observed.node` is the node that the volume is on now.
     let target = &operation.node;
-    // An arm that does not return yields the next phase and the copy, which are recorded below.
+    // The arms that return do their own writes to the record. The others yield the next phase and
+    // the copy, if one exists yet, and both are written after the match.
     let (next_phase, copy) = match plan::next(operation, &observed) {
         Step::Refuse(why) => return Err(StepError::Refused(why)),
         Step::Backup => {
@@ -179,8 +180,8 @@ async fn switch(
         .ok_or(StepError::Refused("no verified copy is recorded"))?;
     // A job works on the directory `jobs.volume.path`, so point that to the copy.
     let source_path = std::mem::replace(&mut jobs.volume.path, copy.path.clone());
-    // Check that the copy still exists, because the node may have failed after it verified the
-    // copy.
+    // `Work::Find` fails unless that directory exists. The node may have failed after it verified
+    // the copy.
     jobs.run(&operation.node, Work::Find).await?;
     let node = record
         .cluster()
@@ -222,8 +223,9 @@ async fn finish(
         .ok_or(StepError::Refused("no source is recorded"))?;
     // After the switch, the volume's current node is the target.
     let target = &observed.node;
-    // Delete any pod on another node. The scheduler may have bound a pod to the old node just
-    // before the operation began to keep pods away from the volume.
+    // The operation keeps new pods away from the volume, but the scheduler may have bound one to
+    // the old node just before that took effect. The volume is no longer there, so delete every pod
+    // of the volume that is not on the target.
     let mut strays = observed.pods;
     strays.retain(|pod| node_of(pod) != target);
     delete_pods(record, &strays).await?;
@@ -269,6 +271,7 @@ async fn delete_if_empty(
     path: &str,
 ) -> bool {
     let mut jobs = Jobs::new(record, volume);
+    // Never delete the directory that the volume uses now, and skip a node that is not ready.
     if jobs.volume.path == path || !plan::is_ready(&record.cluster(), node) {
         return false;
     }
@@ -343,6 +346,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_former_leader_starts_no_job() {
+        // This epoch is not that of the store's leader, so it stands for a former leader.
         let record = record(Some(Epoch { term: 0, node: 0 })).boxed_local().await;
         let jobs = Jobs::new(&record, &PersistentVolume::default());
         let result = jobs.run("a", Work::Find).boxed_local().await;

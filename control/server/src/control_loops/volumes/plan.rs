@@ -56,7 +56,8 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     // `observed.node` has the volume now, and `operation.node` is the destination. In a move, the
     // two are equal only once the volume has switched to the copy.
     let is_move = operation.request == Request::Move;
-    // After the switch, it is too late to refuse the operation.
+    // In `Cleaning` the volume already uses the copy, so it is too late to refuse the operation. A
+    // move then deletes the data on the old node, whereas a restore keeps the previous data.
     if operation.phase == Phase::Cleaning {
         return Step::Finish {
             deletes_source: is_move && observed.node == operation.node,
@@ -101,8 +102,9 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     }
 }
 
-/// Finds a terminating pod on the volume's node. Any other pod was created after the `Stopping`
-/// phase, and cannot mount the volume.
+/// Finds a terminating pod on the volume's node, which may still write to the volume. The phase
+/// `Stopping` has deleted all of the claim's pods, so a pod that is not terminating was created
+/// later. Such a pod is harmless, because it cannot mount the volume before the switch.
 fn find_terminating_pod(observed: &Observed) -> Option<&Outline<Pod>> {
     observed
         .pods
@@ -176,6 +178,8 @@ fn check_preconditions(
     Ok(())
 }
 
+/// Whether deleting the claim's pods would remove the claim. A terminating claim is kept only while
+/// a pod uses it, and a claim that a pod owns is garbage-collected with that pod.
 fn dies_with_pod(claim: &PersistentVolumeClaim) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     claim.metadata.deletion_timestamp.is_some() || owners.any(|owner| owner.kind == "Pod")
@@ -192,6 +196,7 @@ pub(super) fn claim_of(
     };
     let is_local =
         spec.local.is_some() && annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
+    // A claim that was deleted and created again has the same name, but another UID.
     let is_bound_claim = claim.metadata.uid == spec.claim_ref.as_ref()?.uid;
     (is_local && is_bound_claim).then_some(claim)
 }

@@ -81,9 +81,9 @@ struct Load {
 /// Returns the volumes whose backups should start now, the most overdue first. Each has a new
 /// backup operation in its annotations, and the caller must write it to the API.
 ///
-/// `waiting` names the volumes whose backups are active, but wait for another replica's backup or
-/// for a PodDisruptionBudget. A tenant can prolong that wait, so such backups do not count towards
-/// [`MAX_PER_NODE`]. They delay only the backups of their own namespace.
+/// `waiting` names the volumes whose backups are active, but wait for the backup of another replica
+/// of their workload, or for a PodDisruptionBudget. A tenant can prolong that wait, so such backups
+/// do not count towards [`MAX_PER_NODE`]. They delay only the backups of their own namespace.
 pub(super) fn due_backups(
     cluster: &Cluster,
     active: &[(String, Operation)],
@@ -182,9 +182,9 @@ fn current_loads<'a>(
 
 /// Returns the time at which the volume's backup became due, or `None` if no backup is due.
 ///
-/// A backup is normally due one `interval` after the last. After a failure, the retry waits as long
-/// as the backup was overdue when it failed, but at least [`RETRY`] and at most `interval`. The
-/// wait thus doubles:
+/// A backup is normally due one `interval` after the last. If an attempt fails 4 hours after the
+/// backup became due, the retry waits another 4 hours, so the wait doubles with each failure. The
+/// wait is at least [`RETRY`] and at most `interval`:
 ///
 /// ```text
 /// last backup at hour 0, interval 24 h    attempts at the hours 24, 25, 26, 28, 32, 40, ...
@@ -214,7 +214,8 @@ fn overdue_since(
     // The repository is damaged, and no backup has succeeded since (`is_in_doubt`).
     let is_last_damaged = status.damage.is_some() && status.is_in_doubt;
     let due_since = if has_repository_changed || is_last_damaged {
-        // The volume has no usable backup, so it does not wait for the interval.
+        // The volume has no usable backup, so it does not wait for the interval. It counts as due
+        // since its backups began to fail, or else since its last backup.
         status.failure.map_or(last, |failure| failure.since)
     } else {
         end_of_wait(last, interval)?
@@ -358,9 +359,11 @@ mod tests {
         // Each case names the volumes with an active backup, those among them that are waiting, and
         // the volumes whose backups start.
         for (active, waiting, expected) in [
+            // `ax2` waits for `ax1` of the same namespace, and `cx4` would be the third for `x`.
             ("", "", "ax1 bx3 ay5"),
             ("ax2", "", "bx3 ay5"),
             ("ax2 bx3", "", "ay5"),
+            // Waiting backups leave room for `cx4`, but still block their own namespaces.
             ("ax2 bx3", "ax2 bx3", "cx4 ay5"),
         ] {
             let names = |names: &'static str| names.split_whitespace().map(str::to_owned);

@@ -227,9 +227,10 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
     let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
     // The steps run in order on one volume. The columns: the class's repository, the request, the
     // node's response, the backup job that the leader must send, and the claim's faults afterwards.
-    // `describe_backup_job` defines how the job is written.
+    // `describe_backup_job` defines how the job is written. To detect damage, a backup reads back
+    // one of 30 parts of the repository. After a checked read, no other is due during this test.
     let steps = [
-        // A backup is `Unverified` until a node has checked it.
+        // A backup is `Unverified` until a node has checked it, as the second step does.
         (
             "/first",
             Request::Backup,
@@ -382,7 +383,8 @@ async fn the_metrics_name_the_claim_and_its_fault() {
 #[tokio::test(start_paused = true)]
 async fn replicas_pause_in_turn() {
     // The columns: the StatefulSets of the two pods, whether a PodDisruptionBudget selects both
-    // pods, and how many of the three backups run at once.
+    // pods, and how many of the three backups run at once. Two pods take turns if they share a
+    // StatefulSet or a budget, so the backup of `c` then cannot run together with `a` and `b`.
     for (owners, has_budget, most_running) in [
         (["db", "db"], false, 2),
         (["db", "web"], true, 2),
@@ -432,7 +434,8 @@ async fn a_budget_delays_a_backup_for_a_limited_time() {
         violates_budget: true,
         ..recovering
     };
-    // `expectedPods` is too low for the moment.
+    // While a pod is being replaced, `expectedPods` is only 2. The StatefulSet wants 3 replicas, so
+    // the budget can still recover, and the backup waits.
     let replacing_a_pod = Case {
         expected_pods: 2,
         ..recovering

@@ -74,7 +74,8 @@ impl Turns {
     ///
     /// 1. A budget does not allow the pause now, which is called a *shortfall*. The backup waits,
     ///    for at most [`MAX_BUDGET_WAIT`] in total.
-    /// 2. A conflicting backup is running or is ahead in the queue. The backup waits.
+    /// 2. A conflicting backup, which pauses other pods of the same workload or budget, is running
+    ///    or is ahead in the queue. The backup waits.
     /// 3. The backup gets its turn.
     pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
         let mut turn = Turn {
@@ -151,8 +152,9 @@ impl Turns {
 /// Whether a backup that has already `waited` for a budget waits (further) because of `shortfall`.
 fn should_wait_for(shortfall: &Shortfall, waited: Duration) -> bool {
     if waited.is_zero() {
-        // Waiting is futile if the budget would forbid the pause even with all pods ready. This is
-        // checked only at the start, because it can look so for a moment while a pod is replaced.
+        // Waiting is futile if the budget would forbid the pause even with all pods ready. While a
+        // pod is being replaced, `is_permanent` can be true for a moment. That must not end a wait
+        // that has begun, so the flag is checked only at the start.
         return !shortfall.is_permanent;
     }
     waited < MAX_BUDGET_WAIT

@@ -14,7 +14,8 @@
 //! ```
 //!
 //! A node's external IP or a server's extra TLS SAN may belong to a router in front of several
-//! machines. A request from such an address therefore does not prove which machine sent it.
+//! machines. A request from such an address therefore does not prove which machine sent it, so
+//! [`InUse`] keeps these addresses apart from the machines' own.
 
 use caravel_auth::authority::PEER_DOMAIN;
 use ipnet::IpNet;
@@ -23,7 +24,7 @@ use std::net::IpAddr;
 /// The name and addresses that a node requests.
 pub(super) struct Claim<'a> {
     pub node: &'a str,
-    /// The node's own address, then its external ones.
+    /// The node's own address (`node-ip`), then its external IPs.
     pub addresses: &'a [IpAddr],
     /// The node reports that its own address is on one of its interfaces.
     pub is_local: bool,
@@ -109,10 +110,11 @@ impl Origin {
         let address = claim.from.map(|from| from.to_canonical());
         let is_servers_name = others.server_names.iter().any(|other| other == claim.node);
         let is_at_server = address.is_some_and(|from| {
-            // The node on a server's machine may renew from the address of that server's router.
-            let is_servers_node =
+            // The node on a server's machine may call through the server's router, like any machine
+            // behind that router. So it must also have a valid certificate with a server's name.
+            let is_servers_node_behind_router =
                 claim.has_valid_certificate && is_servers_name && others.aliases.contains(&from);
-            from.is_loopback() || others.servers.contains(&from) || is_servers_node
+            from.is_loopback() || others.servers.contains(&from) || is_servers_node_behind_router
         });
         Self {
             address,
@@ -182,7 +184,8 @@ fn granted_addresses(
         let is_external = index > 0;
         match conflict(claim, origin, others, address, is_external) {
             None => granted.push(address),
-            // Machines behind one router share an external address.
+            // Another machine uses the address, but may legitimately share it. For an external
+            // address that is always so, because machines behind one router have the same one.
             Some(_) if is_external || may_share_own_address(claim, origin, others, address) => {
                 granted.push(caravel_tunnel::placeholder(address));
             }
@@ -204,6 +207,7 @@ fn conflict(
     if is_servers_address && !origin.is_at_server {
         return Some(Refusal::ServersAddress(address));
     }
+    // A request from the claimed address itself, or from a server's machine, wins over other nodes.
     if origin.speaks_for(&[address]) {
         return None;
     }
@@ -281,7 +285,8 @@ mod tests {
             ..InUse::default()
         };
         let list = |text: &str| Vec::from_iter(text.split(' ').map(ip));
-        // `expected` has the signed addresses, or is `None` for a refusal.
+        // `expected` has the signed addresses, or is `None` for a refusal. A placeholder ends with
+        // the claimed address in hex: 10.0.0.2 becomes `100::a00:2`.
         for (from, claimed, expected) in [
             ("198.51.100.9", "10.0.0.9", Some("10.0.0.9")),
             // From another network, the private address of n1 or the server gets a placeholder.
@@ -451,6 +456,7 @@ mod tests {
                 "192.0.2.11",
                 Err(Refusal::Taken(ip("192.0.2.11"), name("n1"))),
             ),
+            // The request comes from n1's own machine, which may join under a new name.
             ("n9", "192.0.2.11", TOKEN, "192.0.2.11", SIGNED),
         ] {
             let claim = Claim {

@@ -36,7 +36,8 @@ static BY_CLAIM: Index<Node> = Index::new(|node| {
 });
 
 /// Returns the Nodes that a claim can conflict with: the Ready Nodes that have one of `names` or
-/// `addresses`, and all servers with aliases.
+/// `addresses`, and all servers with aliases. Those servers are always needed, because a request's
+/// source address is compared with the aliases too.
 pub(super) fn conflict_candidates(
     snapshot: &Snapshot,
     names: &[String],
@@ -231,7 +232,8 @@ mod tests {
     #[test]
     fn a_routers_source_address_does_not_prove_a_nodes_identity() {
         for (request, expected) in [
-            // Any machine behind n1's router has this source, so it takes a certificate.
+            // Every machine behind n1's router sends from the router's address. A request from
+            // there therefore gets the name n1 only if it also presents n1's certificate.
             (
                 claims("n1", "10.0.9.2").sent_from(N1_ROUTER).on_interface(),
                 NAME_OF_READY_NODE,
@@ -247,9 +249,10 @@ mod tests {
                     .with_certificate(),
                 "Ok([10.0.9.1",
             ),
-            // A request from n1's own address proves it too.
+            // A request from n1's own address needs no certificate.
             (claims("n1", N1).sent_from(N1), "Ok([10.0.9.1"),
-            // A server's router counts as the server only with a certificate of the server's name.
+            // A request from a server's router is trusted as coming from the server's machine only
+            // if it presents a certificate with a server's name.
             (
                 claims("n1", "10.0.1.2").sent_from(S1_ROUTER).on_interface(),
                 NAME_OF_READY_NODE,
@@ -266,8 +269,9 @@ mod tests {
                 claims("n2", S1).sent_from(S1_ROUTER).with_certificate(),
                 ADDRESS_OF_SERVER,
             ),
-            // A node on the machine that has a server's alias may only renew its certificate. It
-            // then gets a placeholder in `100::/64` instead of the address.
+            // A server's alias may be the address of another machine, such as a load balancer. A
+            // node on that machine cannot join, but may renew its certificate. The certificate then
+            // has a placeholder instead: the address, encoded in the unroutable `100::/64`.
             (claims("n2", S1_ROUTER).on_interface(), ADDRESS_OF_SERVER),
             (
                 claims("n2", S1_ROUTER).on_interface().with_certificate(),

@@ -3,8 +3,8 @@
 //! 1. It deletes the machine's Node, and every credential with which the machine could join again:
 //!    the join tokens, the bootstrap tokens, and the *chosen secrets*, which are join passwords
 //!    that the administrator picked.
-//! 2. It stores a revocation record with a new UID for the node name. That node's certificates are
-//!    then refused unless they have this UID.
+//! 2. It stores a revocation record with a new UID for the node name. Only certificates that are
+//!    issued afterwards have this UID, and all others for that name are refused.
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
@@ -132,10 +132,10 @@ fn plan(
         ));
     }
 
-    // If the changes need several transactions, the revocation record is in the last. Otherwise the
-    // machine could use a remaining token to get a certificate with the new UID. The chosen secrets
-    // are deleted in that last transaction too, so that their hashes move into the record
-    // atomically.
+    // The changes may need several transactions, and the revocation record must be in the last. If
+    // it were stored while a token still existed, the machine could join with that token, and get a
+    // certificate with the new UID. The chosen secrets are deleted in the last transaction too, so
+    // that their hashes move into the record atomically.
     let mut keys_to_delete = token_keys;
     keys_to_delete.push(node_key);
     keys_to_delete.extend(chosen_secret_keys);
@@ -145,7 +145,7 @@ fn plan(
     };
     let mut changes = Vec::from_iter(keys_to_delete.into_iter().map(delete));
     changes.push(put_record(name, earlier_record.as_deref(), static_tokens)?);
-    // Split from the end, so that the last transaction is the full one.
+    // Split from the end, so that the last transaction has room for the chosen secrets too.
     let batches = changes.rchunks(MAX_CHANGES).rev();
     let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
     let response = RevokeNodeResponse {
@@ -235,7 +235,8 @@ fn put_record(
 fn check_former_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
     let mut servers = roster::all(snapshot).map_err(|error| Status::internal(error.to_string()))?;
     servers.retain(|server| server.name == name);
-    // A server's `incarnation` is 0 until it has a data directory.
+    // An entry counts as a current server if it was not removed, and has a data directory. Its
+    // `incarnation` is 0 until it has that directory.
     if servers
         .iter()
         .any(|server| !server.removed && server.incarnation != 0)
@@ -332,6 +333,7 @@ mod tests {
         for txn in txns {
             store.commit(txn).await.unwrap();
         }
+        // The warning says that the chosen secret no longer admits machines.
         assert_eq!(response.warnings.len(), 1);
         assert!(secret_records::all(&store.snapshot()).is_empty());
         assert!(is_revoked(&store.snapshot(), &chosen));

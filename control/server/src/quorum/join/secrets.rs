@@ -9,8 +9,8 @@
 //! - `agent-token` admits only nodes, and is recorded whenever the server starts.
 //! - `server-token` admits nodes and servers, and is recorded whenever the server starts.
 //! - `token` admits nodes and servers, but is recorded only when the cluster is created. At a later
-//!   start it may be left over from joining, or belong to a node that shares the configuration
-//!   file.
+//!   start, `token` may hold the secret with which this server once joined, or the secret of a node
+//!   that shares the configuration file. Recording it would let that secret admit servers.
 //!
 //! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`.
 
@@ -65,6 +65,8 @@ impl ChosenSecret {
     /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
     pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
         self.records(snapshot).iter().any(|record| {
+            // A plain password has the ID `CHOSEN_ID`, and needs only its record. A short form also
+            // needs the join token that it names.
             let is_current = record.id == CHOSEN_ID || self.matches_token(snapshot, &record.id);
             is_current && record.scope.covers(wanted) && record.admits(secret, IGNORE_EXPIRY)
         })
@@ -123,7 +125,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
     let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
     // `config.join_token` is the setting `token`.
     let for_all = match server_token::configured(config) {
-        // `server-token` has an ID, so its short form becomes the secret.
+        // `server-token` is a full token or a short form. The short form becomes the secret.
         Some(token) => Some(ChosenSecret {
             setting: "server-token",
             token: JoinToken {
@@ -132,7 +134,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             },
             scope: Scope::Any,
         }),
-        // Use a bare `server-token`, or else `token`.
+        // Use `server-token` if it is a plain password, or else `token`.
         None => chosen("server-token", &config.server_token, Scope::Any)
             .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
@@ -228,7 +230,8 @@ mod tests {
             ("", "server-token=s", BOTH),
             ("server-token=s", "token=s", BOTH),
             ("", "agent-token=s server-token=other", ONLY_NODES),
-            // A secret that was ever an `agent-token` admits no server.
+            // A secret that was ever an `agent-token` admits no server. It admits nodes only while
+            // it is still the `agent-token`.
             ("agent-token=s", "token=s", NOBODY),
             ("token=s", "agent-token=s token=s", ONLY_NODES),
             ("agent-token=s token=s", "agent-token=s token=s", ONLY_NODES),
