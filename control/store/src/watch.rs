@@ -56,7 +56,7 @@ const MUCH_REPLACED_BYTES: usize = 16 << 20;
 /// revision undoes the later events, so this limit also bounds the work of such a list.
 const MAX_TOTAL_BYTES: usize = 1 << 30;
 /// Watchers may not have had the time to read events younger than this. To keep such events, a ring
-/// may use up to twice its share of the total limit.
+/// may use up to twice the share of the total limit that [`WatchCache::trim`] gives it.
 const MIN_AGE: Duration = Duration::from_secs(2);
 /// Lets `History::trim` evict as many events as its byte limit requires.
 const ANY_NUMBER_OF_EVENTS: usize = usize::MAX;
@@ -88,8 +88,8 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
-    /// Events younger than this are kept beyond `bytes`, as far as the memory allows, if their kind
-    /// was watched or listed within this time.
+    /// How long a burst of changes may exceed `bytes`, as far as the memory allows. Events younger
+    /// than this are kept if a client has watched or listed their kind within this time.
     pub burst: Duration,
     /// Events older than this are evicted even if the ring has space.
     pub age: Duration,
@@ -129,8 +129,8 @@ pub(crate) struct WatchCache {
     untrimmed: AtomicUsize,
     /// Bytes of replaced objects since the last notification of `much_replaced`.
     replaced: AtomicUsize,
-    /// Wakes the task that updates the indexes. An index that is out of date keeps replaced objects
-    /// in memory.
+    /// Wakes the task that updates the store's indexes. An index that is out of date still refers
+    /// to the old versions of objects, so their memory is freed only once the index is updated.
     pub much_replaced: Notify,
     watchers: AtomicU64,
     /// The positions of the watches that span several kinds.
@@ -143,8 +143,8 @@ struct Rings {
     by_kind: BTreeMap<Arc<str>, Arc<Ring>>,
     /// No ring has an event at or below this revision.
     floor: Revision,
-    /// Whether the log is being replayed at start-up. Each kind that changes during the replay
-    /// counts as used by clients, because they are about to resume their watches.
+    /// Whether the log is being replayed at start-up. Clients are about to resume their watches. So
+    /// each kind that changes counts as recently watched, and its ring may keep a burst.
     is_replaying: bool,
 }
 
@@ -299,6 +299,9 @@ impl WatchCache {
         let spare_newest = |event: &Event| event.revision == newest;
         let spare_young = |event: &Event| now - event.seen < MIN_AGE;
         let limit_for_young = self.limits.bytes.clamp(share, 2 * share);
+        // Each call evicts from the oldest event on, and stops at the first spared one. The first
+        // call evicts young events too, but never those of the newest revision. The second call
+        // continues down to `share`, but evicts only old events.
         history.trim(limit_for_young, ANY_NUMBER_OF_EVENTS, spare_newest);
         history.trim(share, ANY_NUMBER_OF_EVENTS, spare_young);
     }
@@ -397,8 +400,8 @@ impl WatchCache {
             .clone()
     }
 
-    /// Returns the rings whose keys may be in `range`, or `Gone` if a snapshot has discarded the events after
-    /// `position`.
+    /// Returns the rings whose keys may be in `range`, or `Gone` if a snapshot has discarded the
+    /// events after `position`.
     fn rings_of(&self, range: &KeyRange, position: Revision) -> Result<Vec<Arc<Ring>>, Gone> {
         let rings = self.rings.read();
         if position < rings.floor {

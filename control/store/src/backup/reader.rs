@@ -42,6 +42,7 @@ impl<'a> Reader<'a> {
         let mut reader = Self {
             from,
             sum,
+            // If no key has the chunk's ID, use the active keys, so that `push` reports the error.
             encryptor: encryptor_of(&first, keys)?.unwrap_or_else(|| Encryptor::new(ring)),
             assembly: Assembly::new(),
             chunks: 0,
@@ -89,10 +90,12 @@ impl<'a> Reader<'a> {
     /// Checks the checksum at the end of the file, and that the objects match the header.
     fn finish(&mut self, head: &BackupHead) -> Result<(), BackupError> {
         let mut found = [0; 32];
+        // The checksum does not cover itself, so its bytes go into a throwaway hasher.
         read_and_hash(&mut self.from, &mut found, &mut Sha256::new())?;
         if self.sum.finalize_reset().as_slice() != found {
             return Err(BackupError::Damaged("its checksum does not match"));
         }
+        // This fails if objects are missing. The resulting state is needed only for its revision.
         let image = take(&mut self.assembly).finish()?;
         let revision = image.0.revision();
         if (self.objects, revision.0) != (head.objects, head.revision) {
@@ -145,9 +148,9 @@ fn read_and_hash(
     Ok(())
 }
 
-/// Returns an encryptor for the key with which the first `chunk` was encrypted, if the directory
-/// `keys` has a key with that ID, whether active or retired. Several keys may have the ID, so a key
-/// that decrypts the chunk is preferred.
+/// Returns an encryptor for the key whose ID the first `chunk` names, if the directory `keys` has
+/// it. Retired keys count too: the datastore no longer uses them, but old backups do. After a
+/// restore, two keys may have the same ID, so a key that decrypts the chunk is preferred.
 fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
     let decrypts = |encryptor: &Encryptor| {
         encryptor

@@ -10,10 +10,10 @@
 //!            already applied  replayed   the gap   readable, but lost; their keys are reported
 //! ```
 //!
-//! Objects are written to disk in batches that cover many entries, and the *redo record* describes
-//! the batch in progress. If a crash interrupted a batch, and the gap is among its entries, some
-//! objects already have changes from beyond the gap. The earlier versions of these objects were
-//! overwritten, so the newer versions are kept and reported.
+//! Objects are written to disk in checkpoints that cover many entries, and the *redo record*
+//! describes the checkpoint in progress. If a crash interrupted a checkpoint, and the gap is among
+//! its entries, some objects already have changes from beyond the gap. The earlier versions of
+//! these objects were overwritten, so the newer versions are kept and reported.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -146,15 +146,17 @@ fn recover(
     let decrypted = encrypted.map(|record| encryptor.decrypt("applied", b"", record));
     let decrypted = decrypted.transpose().map_err(invalid)?;
     let applied = parse(decrypted, record::read_applied)?.unwrap_or_default();
-    // `redo` is set only if its batch was interrupted, and so ends after the applied record.
+    // Keep the redo record only if its checkpoint was interrupted. That is the case if the record
+    // is for the current set of objects, and names a later entry than the applied record does.
     let redo = parse(decrypted_record(names::REDO)?, record::read_redo)?
         .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
     // No object on disk is newer than this position in the log.
     let objects_written_to = redo.as_ref().map_or(&applied, |redo| &redo.until);
-    // Fail if this release does not support the state's feature level.
+    // Fail if this release does not support the `level`, the version of the log entry formats.
     level::check_supported(objects_written_to.level, config.supports)?;
 
-    // The log is known to have reached this index (exclusive), even if its end is unreadable now.
+    // The log's last entries may be unreadable, and must still be counted as lost. So `known_end`
+    // (exclusive) is the furthest that the commit index, the objects or the guard file reached.
     let known_ids = [committed, objects_written_to.log_id].into_iter().flatten();
     let end_in_database = known_ids.map(|id| id.index + 1).max().unwrap_or(0);
     let known_end = end_in_database.max(guard.map_or(0, |guard| guard.flushed));
@@ -186,7 +188,7 @@ fn recover(
     while let Some(entry) = entries.next_in_order()? {
         note_members(&entry);
         match &redo {
-            // The entry belongs to the interrupted batch, so some objects already have its changes.
+            // The entry is in the interrupted checkpoint, so some objects already have its changes.
             Some(redo) if Some(entry.log_id) <= redo.until.log_id => {
                 redo_entry(&mut state, &entry, redo)?
             }
@@ -206,7 +208,7 @@ fn recover(
         objects_written_to,
         is_exact,
     );
-    // The state's revision must not be lower than that of the objects that are ahead.
+    // Objects may have changes from beyond the gap. The state's revision must cover those too.
     state.set_revision(state.revision().max(objects_written_to.revision));
     let members = members.nodes().map(|(id, _)| *id).collect();
     Ok((state, identity, members, loss))
@@ -223,7 +225,7 @@ fn describe_loss(
 ) -> Loss {
     let readable_end = after_gap.last().map_or(gap, |entry| entry.log_id.index + 1);
     let lost_entries = readable_end.max(known_end) - gap;
-    // The interrupted batch wrote these objects with changes from lost entries.
+    // The interrupted checkpoint wrote these objects with changes from lost entries.
     let ahead = state
         .entries_after(None)
         .filter(|object| object.revision > state.revision());
@@ -238,14 +240,14 @@ fn describe_loss(
     }
 }
 
-/// Loads the objects from the disk. If a batch was interrupted, their number cannot
-/// be checked against the applied record.
+/// Loads the objects from the disk. If a checkpoint was interrupted, their number cannot be checked
+/// against the applied record.
 fn load_objects(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
     generation: u64,
     applied: &Applied,
-    was_batch_interrupted: bool,
+    was_checkpoint_interrupted: bool,
 ) -> io::Result<State> {
     let mut state = State::default();
     backend.scan_objects(generation, &mut |key, encrypted| {
@@ -257,7 +259,7 @@ fn load_objects(
         Ok(())
     })?;
     let (found, written) = (state.count() as u64, applied.count);
-    if !was_batch_interrupted && found != written {
+    if !was_checkpoint_interrupted && found != written {
         return Err(invalid(format!(
             "it has {found} objects, but {written} were written"
         )));
@@ -266,14 +268,15 @@ fn load_objects(
     Ok(state)
 }
 
-/// Applies an entry of the interrupted batch, whose changes some objects already have. `redo` is
-/// the record that describes the batch.
+/// Applies an entry of the interrupted checkpoint, whose changes some objects already have. `redo`
+/// is the record that describes the checkpoint.
 fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()> {
     let EntryPayload::Normal(Command::Batch(batch)) = &entry.payload else {
         return Ok(());
     };
     for (proposal, number) in batch.0.iter().zip(0..) {
-        // The redo record lists the changes that had no effect.
+        // An entry holds several proposals (transactions). The redo record lists what had no
+        // effect: a single change as `Some(change)`, and a whole proposal as `None`.
         let is_skipped = |change| {
             redo.skipped.contains(&Skipped {
                 index: entry.log_id.index,

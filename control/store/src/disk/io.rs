@@ -105,13 +105,14 @@ impl Ack {
 /// A writer's initial state, as recovered from the disk.
 #[derive(Default)]
 pub(crate) struct Resume {
+    /// The number of the current set of objects. Each installed snapshot gets a new generation.
     pub generation: u64,
     /// One past the last log index; 0 for an empty log.
     pub log_end: u64,
     /// Log records below this index are purged, but may not have been removed from the disk yet.
     pub purged_below: u64,
     pub vote: Option<Vote>,
-    /// Generations left by an interrupted installation.
+    /// The generations that an interrupted installation of a snapshot has left on the disk.
     pub obsolete_generations: Vec<u64>,
     /// The records that are still encrypted with an older key.
     pub old_key_records: OldRecords,
@@ -123,7 +124,6 @@ pub(crate) struct Writer {
     encryptor: Arc<Encryptor>,
     /// A file beside the database that records the vote and the log's end, to detect lost data.
     guard: Option<Guard>,
-    /// The number of the current set of objects. Each installed snapshot gets a new generation.
     generation: u64,
     log_end: u64,
     flushed_log_end: u64,
@@ -132,10 +132,11 @@ pub(crate) struct Writer {
     unwritten_log: Vec<(u64, Vec<u8>)>,
     /// The changed objects and the commit index, which steps write after the log (write-behind).
     behind: Behind,
-    /// Set while steps are removing the log records below this index.
+    /// A purge moves the log's start to `purged_below` at once, and steps delete the records later.
+    /// This has the same index while records remain to be deleted, and is `None` afterwards.
     removing_below: Option<u64>,
-    /// Whether a purge has written the log's new first index, but not flushed it. Appends must then
-    /// flush everything: if a crash lost that index, the log could have a gap.
+    /// Whether a purge has written the log's new start, but not flushed it. If a crash kept newer
+    /// entries but lost that start, the log could have a gap. So appends then flush everything.
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
@@ -153,7 +154,7 @@ pub(crate) struct Writer {
     alarm: Option<DiskFullAlarm>,
     /// The earliest time of the next step that reclaims disk space.
     reclaim_at: Instant,
-    /// The objects' largest total size, which sled may still use, since deletions are written late.
+    /// The recent peak of the objects' total size, by which `check_waste` notices mass deletions.
     peak_objects: u64,
 }
 
@@ -228,6 +229,7 @@ impl Writer {
     }
 
     /// Whether `jobs` may run now. They wait while the disk is full, unless one is a shutdown.
+    /// After a failed write they need no room, because they are only refused.
     fn has_room(&mut self, jobs: &[Job]) -> bool {
         if self.failure.is_some() {
             return true;
@@ -367,6 +369,7 @@ impl Writer {
                     self.purge(up_to)?;
                 }
             }
+            // Applied entries have changed these objects. Later steps write them to the disk.
             Job::State {
                 changed,
                 skipped,
@@ -545,7 +548,7 @@ impl Writer {
     }
 }
 
-/// sled panics on some errors, and the waiting callers must still get a result.
+/// The database (sled) panics on some errors, and the waiting callers must still get a result.
 fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|_| Err(io::Error::other("the database panicked")))

@@ -174,7 +174,8 @@ pub(crate) fn open_directory(
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_unrepaired(config, key)?;
     match &found.unreadable_objects {
-        // `since` is `None` if the log was never purged, so replaying it rebuilds all objects.
+        // `since` is the log entry that replacement objects must already include. Without one, the
+        // log is complete from its first entry, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             rewrite_database(config, found.writer, None)?;
@@ -241,7 +242,8 @@ fn open_unrepaired(
     };
     let mut backend = SledBackend::open(&database, config.limits.cache_bytes)
         .map_err(|cause| from_disk(&database, cause))?;
-    // While an upgrade may still be rolled back, the earlier release must be able to read all rows.
+    // An upgrade is on trial while it may still be rolled back. During that time, the backend must
+    // write only rows that the earlier release can read.
     backend.is_on_trial = config.is_on_trial;
     let unused = backend.unused_dir();
     let found = open_backend(config, Box::new(backend), keys, guard)?;
@@ -321,8 +323,8 @@ fn open_backend(
         identity,
         &mut old_records,
     )?;
-    // Objects are stored in numbered sets, the generations. The writer deletes all but the current
-    // one. The others are left over from the installation of a snapshot.
+    // Objects are stored in numbered sets, the generations. Installing a snapshot creates a new
+    // generation, and may leave others behind. The writer deletes all but the current one.
     let obsolete_generations = backend
         .generations()
         .map_err(|cause| from_disk(&file, cause))?
@@ -430,8 +432,8 @@ struct RecoveredObjects {
     state: State,
     /// The log position of `state`.
     applied: record::Applied,
-    /// The last log entry that is applied to the objects on disk. It is older than `applied` if
-    /// recovery has replayed entries.
+    /// The log position of the objects on disk. `applied` is that of the objects in memory, and is
+    /// newer if recovery has replayed entries.
     written: Option<LogId>,
     /// The changes that recovery replayed from the log, and that must still be written to disk.
     redone: Redone,
@@ -452,8 +454,9 @@ fn load_objects(
 ) -> Result<RecoveredObjects, OpenError> {
     let file = config.dir.join(DATABASE);
     let (generation, purged) = (meta.generation, meta.purged);
-    // The redo record describes the last batch of objects that was written, which a crash may have
-    // interrupted.
+    // Objects are written to disk in batches, later than the log, and a crash may interrupt a
+    // batch. The redo record describes the last batch, so that `load_state` can complete it by
+    // replaying log entries.
     let redo = meta.redo(&file)?;
     // The applied record names the log entry up to which the objects on disk are complete.
     let applied = load_applied(backend, encryptor, generation, old_records);

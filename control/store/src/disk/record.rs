@@ -197,7 +197,8 @@ pub(crate) fn read_object(key: Key, record: &[u8]) -> Result<Entry, RecordError>
     Ok(Entry::stamped(key, revision, object))
 }
 
-/// Encodes the applied record. At level 1 it keeps the format that releases without levels can read.
+/// Encodes the applied record. At feature level 1 the level is left out, so that releases from
+/// before feature levels can still read the record.
 pub(crate) fn applied(applied: &Applied) -> Vec<u8> {
     let mut out = Out::of(version(applied.level));
     out.u64(applied.revision.0);
@@ -232,10 +233,12 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
     })
 }
 
-/// The *redo record* is written before each checkpoint, which is a batch of changed objects. If the
-/// checkpoint is interrupted, objects on disk may be newer than the applied record, up to `until`.
-/// Recovery replays the log over them, except for the changes in `skipped`, which had no effect
-/// originally.
+/// The *redo record* is written before each checkpoint, which writes the changed objects to disk.
+/// After a crash during the checkpoint, some objects on disk are newer than the applied record, but
+/// none is newer than `until`. Recovery therefore replays the log up to `until`.
+///
+/// The partly updated objects cannot show which changes originally had no effect, such as those of
+/// a refused transaction. So `skipped` lists these changes, and the replay leaves them out.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Redo {
     /// Identifies the set of objects that is being written. Each installed snapshot gets a new set.
@@ -424,9 +427,9 @@ mod tests {
         let u64_hex = |n: u64| format!("{n:016x}");
         let key = hex(b"/registry/a/b/c");
         let json = hex(br#"{"metadata":{"resourceVersion":""}}"#);
-        // The groups between the spaces are: one proposal, its epoch, three changes, the put
-        // (tag 00, key, "absent"), its JSON, the delete (tag 01, key), "at revision 7", the check
-        // (tag 02, key), and "any revision".
+        // The groups between the spaces are: one proposal (a transaction), its epoch (the leader's
+        // term and ID), three changes, the put (tag 00, key, "absent"), its JSON, the delete
+        // (tag 01, key), "at revision 7", the check (tag 02, key), and "any revision".
         let expected_batch = format!(
             "00000001 01{}{} 00000003 000000000f{key}01 00000023{json} 010000000164 02{} 020000000165 00",
             u64_hex(2),
@@ -437,7 +440,7 @@ mod tests {
         let entry = entry_of(Command::Batch(sample_batch()));
         let [spliced, raise] = of_level_2();
         // The groups are: one proposal, its epoch, one change, the splice (tag 03, key),
-        // "at revision 7", its head, its tail, and its middle.
+        // "at revision 7", `prefix_len`, `suffix_len`, and `middle`.
         let expected_spliced = format!(
             "00000001 01{}{} 00000001 03000000016b 02{} 00000102 00000003 00000003{}",
             u64_hex(2),
@@ -493,6 +496,9 @@ mod tests {
                         })
                         .into(),
                 }),
+                // After the version come the generation, `until` with its length, and two skipped
+                // parts. Each part has its index, its proposal, and a flag for whether a change
+                // follows.
                 format!(
                     "01{}{:08x}{}00000002{}0000000600{}000000060100000007",
                     u64_hex(4),

@@ -127,6 +127,7 @@ impl Snapshot {
     /// How many objects there are of each resource. Resources are named like `pods` or
     /// `deployments.apps`.
     pub fn counts(&self) -> Vec<(String, usize)> {
+        // A prefix has the form `/registry/GROUP/RESOURCE/`.
         let named = |prefix: &str| {
             let mut parts = prefix.trim_matches('/').split('/').skip(1);
             let (group, resource) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));

@@ -217,8 +217,9 @@ impl State {
         txn: &Txn,
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
-        // The hints are results that were computed when the transaction was built. Only the replica
-        // in the process that built it has them.
+        // The hints save work that was already done when the transaction was built: they hold the
+        // decoded objects, and the complete objects of the splices. They are not replicated, so
+        // only the replica in the process that built the transaction has them.
         let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
@@ -238,8 +239,9 @@ impl State {
             };
             revisions.push(revision);
         }
-        // Cache the typed objects from the hints. The entries that this transaction appended have
-        // consecutive revisions, so a change's revision locates its entry.
+        // Cache each hinted decoded object in its new entry. A check appends no entry, so the index
+        // of a change is not the position of its entry. The appended entries have consecutive
+        // revisions, so the change's revision gives that position.
         let appended = &changed[changed_before..];
         let first_revision = revision_before + 1;
         for (index, make_decoded) in hints.decoded {
@@ -301,8 +303,8 @@ impl State {
 
     /// Makes `entry` share equal metadata with the entries next to it in key order, to save memory.
     fn share(&self, entry: &mut Entry) {
-        // Nothing is shared while there are stubs, because a stub is recognized by the address of
-        // its metadata.
+        // A stub is recognized by the memory address of its metadata, which sharing could change.
+        // So nothing is shared while there are stubs.
         if self.stubs.is_none()
             && let Some(objects) = self.kind(entry.key.kind_prefix())
         {
@@ -461,7 +463,7 @@ impl State {
         let [old_node, new_node] =
             [old, new].map(|meta| meta?.node.as_deref().filter(|node| !node.is_empty()));
         if old_uid != new_uid {
-            // If another object has the same UID and owns the index's entry, that entry stays.
+            // Two objects can have the same UID. Remove the UID only if it maps to this object.
             if let Some(uid) = old_uid.filter(|uid| self.by_uid.get(*uid) == Some(key)) {
                 self.by_uid.remove(uid);
             }

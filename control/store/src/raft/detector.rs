@@ -72,7 +72,7 @@ struct State {
     leader_exited: bool,
     /// While log entries wait to be flushed: the index of the last flushed entry, and when that
     /// index was first observed.
-    flushed: Option<(u64, Instant)>,
+    disk_stall_start: Option<(u64, Instant)>,
 }
 
 pub(crate) struct Detector {
@@ -105,7 +105,8 @@ impl Detector {
     }
 
     /// Estimates the round trip from the arrival of a heartbeat. A leader has one heartbeat in
-    /// flight for each follower, so the heartbeats of a distant leader arrive a round trip apart.
+    /// flight for each follower, so a long round trip delays the next heartbeat. The estimate is
+    /// the time between two heartbeats, less the configured interval.
     pub fn record_heartbeat(&self, leader: u64) {
         let mut state = self.state.lock();
         let peer = state.peers.entry(leader).or_default();
@@ -132,14 +133,14 @@ impl Detector {
         let mut state = self.state.lock();
         // The timer runs only while entries wait, and restarts whenever the flushed index changes.
         if flushed >= last {
-            state.flushed = None;
+            state.disk_stall_start = None;
             return Duration::ZERO;
         }
-        let since = match state.flushed {
+        let since = match state.disk_stall_start {
             Some((index, since)) if index == flushed => since,
             _ => Instant::now(),
         };
-        state.flushed = Some((flushed, since));
+        state.disk_stall_start = Some((flushed, since));
         since.elapsed()
     }
 
@@ -167,7 +168,7 @@ impl Detector {
         distant.map(|(id, peer)| (*id, peer.round_trip())).collect()
     }
 
-    /// The time that the most distant peer adds to a timeout.
+    /// The time that the most distant peer adds to a timeout. It is zero if no peer is distant.
     pub fn allowance(&self) -> Duration {
         let farthest = self.distant().into_values().max().unwrap_or_default();
         Timing::MAX_ALLOWANCE.min(farthest * ROUND_TRIPS)
@@ -185,8 +186,8 @@ impl Detector {
             .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
     }
 
-    /// Whether `peer` has responded within the deadline of a heartbeat. A follower whose disk hangs
-    /// stops responding.
+    /// Whether `peer` has responded within the time after which a heartbeat request times out,
+    /// which is longer than any peer's `timeout`. A follower whose disk hangs stops responding.
     pub fn responds(&self, peer: u64) -> bool {
         let responded = self
             .state
@@ -210,7 +211,8 @@ impl Detector {
         vote.committed && self.is_recent(leader, heard)
     }
 
-    /// Whether a quorum responds to this replica.
+    /// Whether a quorum responds to this replica. This is true until Raft has started, because the
+    /// voters are not known before that.
     pub fn has_quorum(&self) -> bool {
         self.metrics.get().is_none_or(|metrics| {
             self.hears_majorities(

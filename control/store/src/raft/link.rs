@@ -142,8 +142,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Fails while this replica's disk may have lost entries, as after a restore of its virtual
-    /// machine. The rollback guard then withholds its votes, and a candidate votes for itself.
+    /// Fails if this replica must not ask for votes. Its disk may have lost entries, as after a
+    /// restore of its virtual machine, and `guard` then forbids it to vote for a log that may lack
+    /// them. A candidate always votes for itself, so the same rule must apply to its own log.
     fn check_may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -155,8 +156,8 @@ impl Link {
         Err(Unreachable::new(&AnyError::error(why)))
     }
 
-    /// Fails while this leader has no quorum. It then sends only probes, because followers that
-    /// still received its heartbeats would never elect another leader.
+    /// Fails while this leader has no quorum. Followers that still received its heartbeats would
+    /// never elect another leader, so it sends only requests that change nothing (`send_probe`).
     fn check_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.detector.has_quorum() {
             return Ok(());
@@ -183,9 +184,10 @@ impl Link {
         let responses = self.transport.appends(&to, requests, deadline).await?;
         let responses = responses.then(move |response| async move {
             let mut response = response?;
+            // No sending time is given, because a large request would distort the round trip.
             self.detector.record_response(self.to.id, None);
-            // Without a hint, openraft bisects the log to find the match, and resends entries that
-            // the follower already has.
+            // After a conflict, openraft would bisect the log to find where the follower's log
+            // matches, and resend entries that the follower has. Tell it where that log ends.
             if let Err(AppendError::Conflict { hint, .. }) = &mut response {
                 let last = self.send_probe().await?.last_log_id;
                 *hint = Some(ConflictHint::new(Vec::from_iter(last)));
@@ -217,7 +219,8 @@ impl Link {
         Ok(response)
     }
 
-    /// openraft keeps a member's link when its address changes, so the address is looked up for each request.
+    /// Looks up the replica's current address. This is done for each request, because openraft
+    /// keeps using the same `Link` when a member's address changes.
     fn target(&self) -> Target {
         let current = self.detector.metrics.get().and_then(|metrics| {
             let metrics = metrics.borrow_watched();
@@ -239,8 +242,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        // A leader without a quorum sends no heartbeats. The exception is a heartbeat to a follower
-        // with a newer vote, because the response makes this leader step down.
+        // A leader without a quorum first asks for the follower's vote. If that vote is newer than
+        // the leader's, the request is sent, because the response makes this leader step down.
+        // Otherwise the request is held back, for the reason given at `check_quorum`.
         if !self.detector.has_quorum() {
             let follower_vote = self.send_probe().await?.vote;
             if follower_vote <= rpc.vote {

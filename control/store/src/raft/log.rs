@@ -32,24 +32,26 @@ pub(crate) struct Tail {
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
-    /// The last index that was sent to the disk since `vote` was saved. A stalled disk is detected
-    /// by comparing this with the index that openraft reports as flushed. `last` cannot be used for
-    /// this: openraft reports only flushes under the current vote, so it may never report `last`.
+    /// The last index that was sent to the disk since `vote` was saved. The disk counts as stalled
+    /// if openraft's flushed index stays behind this one. openraft reports only the flushes under
+    /// the current vote. `last` may have been written under an earlier vote, so comparing with
+    /// `last` could make a healthy disk look stalled.
     pub appended: Option<u64>,
     /// The newest entries with their sizes, consecutive up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,
-    /// The sum of the sizes in `entries`.
+    /// The size of the entries in memory, which is the sum of the sizes in `entries`.
     pub bytes: usize,
     /// The sizes of all entries after `purged`, including those that are only on disk. They are
     /// used to limit the log's size in bytes.
     pub sizes: BTreeMap<u64, u32>,
-    /// The sum of `sizes`.
+    /// The size of the whole log, in memory or not, which is the sum of `sizes`.
     pub total: u64,
     /// The most bytes that `entries` may have.
     pub limit: usize,
 }
 
 impl Tail {
+    /// Appends an entry, and drops the oldest ones from memory while they exceed `limit`.
     pub fn push(&mut self, entry: LogEntry) {
         let size = estimated_size(&entry);
         let index = entry.log_id.index;
@@ -66,7 +68,8 @@ impl Tail {
         }
     }
 
-    /// Drops the entries up to `index` from memory. A lagging follower can still get them from the disk.
+    /// Drops entries up to `index` from memory, oldest first, until only `IDLE_TAIL` bytes or one
+    /// entry remain. A lagging follower can still get the dropped entries from the disk.
     pub fn release(&mut self, index: u64) {
         while self.bytes > IDLE_TAIL
             && self.entries.len() > 1
@@ -308,6 +311,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let tail = self.tail.lock();
+        // Never report an entry as committed that is beyond the end of this log.
         Ok(tail.committed.min(tail.last))
     }
 

@@ -5,8 +5,9 @@
 //! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
 //! for a transfer.
 //!
-//! An [`Epoch`] is one leader's term. A write that names an epoch is refused if its log entry
-//! belongs to another one.
+//! An [`Epoch`] is one leader's term. A writer may name the epoch that it expects. If the write is
+//! logged in another epoch, the leader has changed, and the write is refused. A *level* is a
+//! version of the log entry formats.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,8 +58,8 @@ pub(crate) struct SharedState {
     pub applied: watch::Sender<Option<LogId>>,
     /// The writes that this replica has forwarded to the leader. Applying the log reveals their outcomes.
     pub forwarded: Forwarded,
-    /// The serial numbers of the batches that have no outcome yet, and in which a write names an
-    /// epoch.
+    /// The serial numbers of the proposed batches that have no outcome yet, for
+    /// `await_undecided_writes`. A batch is listed only if one of its writes names an epoch.
     pub undecided: watch::Sender<BTreeSet<u64>>,
 }
 
@@ -98,7 +99,7 @@ pub(crate) struct StateMachine {
     membership: Membership,
     /// The channel to the disk thread.
     io: IoHandle,
-    /// The highest level (version of the log entry formats) that this replica supports.
+    /// The highest level that this replica supports.
     supports: Level,
     /// Records a digest of the state after each entry, for tests that compare replicas.
     digests: Option<Digests>,
@@ -198,8 +199,8 @@ impl StateMachine {
                 self.shared.forwarded.record_outcomes(batch, &outcomes);
                 Ok(outcomes)
             }
-            // A raise moves the cluster to a level that all members support. It holds only in its
-            // own epoch, because the members may differ in another one.
+            // A leader proposes a `Raise` to a level that all members support. If the command is
+            // logged in another epoch, the members may have changed since, so it is ignored.
             EntryPayload::Normal(Command::Raise(raise)) => {
                 if raise.epoch == entry_epoch {
                     state.raise_level(raise.to);
@@ -319,7 +320,7 @@ fn apply_proposal(
         Err(NotDone::Conflict(conflict)) => {
             Ok(Err(Refusal::Conflict(conflict.key, conflict.revision)))
         }
-        Err(differs) => Err(differs),
+        Err(diverged) => Err(diverged),
     }
 }
 
@@ -373,19 +374,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut chunks = entries.ready_chunks(PUBLISH_AFTER_ENTRIES);
-        // `bytes` estimates the work of this call. It is summed over all chunks, because a replica
-        // that catches up gets thousands of small entries in one poll.
+        // `bytes` estimates the work of this call: the entries plus the objects that they change.
+        // A replica that catches up gets thousands of small entries in one poll. Each chunk alone
+        // would look cheap, so the count is not reset between chunks.
         let mut bytes = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
             bytes += chunk.iter().map(|(entry, _)| cost(entry)).sum::<usize>();
             let mut rest = chunk.into_iter();
             while rest.len() > 0 {
-                // A large amount of work must not block this Tokio worker, which also handles
-                // heartbeats.
+                // Once `bytes` is large, this runs as blocking work, so that it does not hold up
+                // the other tasks of this Tokio worker, such as heartbeats.
                 bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
             }
-            // At a start, openraft applies the log in many small calls within one poll. Yielding
+            // At startup, openraft applies the log in many small calls within one poll. Yielding
             // lets other tasks run meanwhile.
             if self.shared.watch_cache.is_replaying() {
                 tokio::task::yield_now().await;

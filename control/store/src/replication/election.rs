@@ -20,14 +20,16 @@ pub(crate) async fn run(raft: Raft, mut metrics: ServerMetricsReceiver, detector
         let timer = async {
             let timing = detector.timing;
             let random = caravel_host::random::range(timing.election_min..=timing.election_max);
-            // An election in progress needs a round trip for the votes, and another for the first
-            // heartbeat.
+            // First give an election in progress time to finish. It needs a round trip for the
+            // votes, and another for the first heartbeat. The random delay keeps the replicas from
+            // campaigning at the same moment.
             let voters = server.membership_config.voter_ids();
             let farthest = voters.map(|id| detector.round_trip(id)).max();
             sleep(random + farthest.unwrap_or_default() * 2).await;
             let leader = server.vote.leader_id.node_id;
-            // Keep waiting until the leader has been silent for its whole timeout plus the random
-            // delay.
+            // Then wait until the leader has been silent for its whole timeout plus the random
+            // delay. Each request from the leader resets the silence, so this loop goes on while
+            // the leader is healthy. If no leader was ever heard, there is no wait.
             while let Some(silence) = detector.leader_silence()
                 && let left = (detector.timeout(leader) + random).saturating_sub(silence)
                 && !left.is_zero()
@@ -47,15 +49,15 @@ pub(crate) async fn run(raft: Raft, mut metrics: ServerMetricsReceiver, detector
     }
 }
 
-/// Requests pre-votes, unless this replica's vote is no longer `vote`.
+/// Starts an election, unless this replica has moved on from `vote` to another term or leader.
 pub(crate) async fn campaign(raft: &Raft, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
     // `vote` comes from openraft's metrics, which lag while a slow disk stores a newer vote.
     if raft.with_raft_state(|state| *state.vote_ref()).await? != vote {
         return Ok(());
     }
     // openraft starts no election while it considers the leader's lease valid. A leadership
-    // transfer to nobody ends that lease. The result is ignored, because only the target of a
-    // transfer can refuse it.
+    // transfer to nobody ends that lease. Only the target of a transfer can refuse it, and this one
+    // has no target, so the result is ignored.
     let transfer = TransferLeaderRequest::new(vote, NOBODY, None);
     let _ = raft.handle_transfer_leader(transfer).await?;
     // `true` starts with a pre-vote.

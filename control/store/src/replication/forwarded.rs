@@ -28,8 +28,9 @@ use crate::raft::{Batch, Outcomes, Proposal};
 
 /// The key prefix of markers. No object is stored under it, so a check for absence always passes.
 const MARKER_PREFIX: &str = "/forwarded/";
-/// How long to wait for the leader's response before the outcome is taken from the log. The response usually follows at
-/// once, and cancelling the call costs both sides more than waiting.
+/// How long to wait for the leader's response before the outcome is taken from the log. Taking it
+/// from the log cancels the call to the leader, which costs both servers more than a short wait.
+/// The response usually comes right after the log entry.
 const RESPONSE_WAIT: Duration = Duration::from_millis(250);
 
 /// The batches that this replica has forwarded, and whose outcome it does not know yet.
@@ -130,7 +131,9 @@ pub(crate) struct Sent<'a> {
 
 impl Sent<'_> {
     /// Waits for the log to reveal the outcome, once the call to the leader has failed.
-    /// `applied_epoch` must be updated after [`Forwarded::record_outcomes`].
+    /// `applied_epoch` is the epoch of the last applied entry. It must be updated after
+    /// [`Forwarded::record_outcomes`]. Otherwise this function could see a later epoch before the
+    /// outcomes of an applied batch, and report that the writes did not happen.
     ///
     /// # Errors
     /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome in
@@ -230,6 +233,7 @@ mod tests {
             (vec![later], Err(CommitError::NoQuorum)),
             (vec![same_term], Err(CommitError::NoQuorum)),
             (vec![AppliesOtherBatch, later], Err(CommitError::NoQuorum)),
+            // While the leader's epoch lasts, the batch may still be applied.
             (vec![AppliesEntryOf(EPOCH)], Err(CommitError::Unknown)),
             (vec![AppliesOtherBatch], Err(CommitError::Unknown)),
             (vec![InstallsSnapshot, later], Err(CommitError::Unknown)),

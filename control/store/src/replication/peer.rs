@@ -1,9 +1,10 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
 //!
-//! A replica's disk may have been rolled back, as by restoring a virtual machine. So a starting
-//! replica asks the other voters where their logs end, and accepts no entries until they have
-//! responded or have had time to. [`RollbackGuard::opened`] waits for that. The guard also refuses
-//! votes to candidates that lack the reported entries.
+//! A replica's disk may have been rolled back, as by restoring a virtual machine, and may lack
+//! entries that the replica had acknowledged. So a starting replica asks the other voters where
+//! their logs end. It accepts no entries until they have responded or have had time to, which
+//! [`RollbackGuard::opened`] waits for. The `RollbackGuard` also refuses to vote for a candidate
+//! that lacks the entries which those voters reported.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -173,7 +174,8 @@ impl Peer {
         })
     }
 
-    /// Handles a candidate's request for a vote, by the rules of `pre_vote`.
+    /// Handles a candidate's request for a vote. The conditions of `pre_vote` are checked first,
+    /// and openraft casts the vote only if they hold.
     pub async fn vote(
         &self,
         mut request: VoteRequest<TypeConfig>,
@@ -318,13 +320,15 @@ impl Peer {
     /// does not show that the leader is alive, because it may have been sent before the exit.
     fn has_heard_leader_after(&self, exited: Instant, grace: Duration) -> bool {
         match self.detector.leader_silence() {
+            // The last message arrived `silence` ago.
             Some(silence) => silence + grace < exited.elapsed(),
             None => false,
         }
     }
 
-    /// Commits client writes that a follower has forwarded. `ForwardError::NotDelivered` means that the
-    /// writes had no effect, and `ForwardError::Unknown` means that they may have been committed.
+    /// Commits client writes that a follower has forwarded. `ForwardError::NotDelivered` means that
+    /// the writes had no effect, and `ForwardError::Unknown` means that they may have been
+    /// committed.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
         if let Some(alarm) = &self.alarm
             && let Some(why) = alarm.refusal(&self.raft)

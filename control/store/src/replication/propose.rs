@@ -56,7 +56,8 @@ pub(crate) struct Waiting {
     pub _bytes: OwnedSemaphorePermit,
 }
 
-/// The handles needed to propose transactions: to the local log on the leader, or through the transport on a follower.
+/// The handles needed to propose transactions: to the local log on the leader, or through the
+/// transport on a follower.
 #[derive(Clone)]
 pub(crate) struct Route {
     pub raft: Raft,
@@ -64,8 +65,8 @@ pub(crate) struct Route {
     /// The state that this replica's readers share with its state machine.
     pub shared: Arc<SharedState>,
     pub detector: Arc<Detector>,
-    /// How long to wait for a leader. If that leader does not respond, the wait for the log to
-    /// reveal the outcome has the same limit.
+    /// How long a write waits for a leader to exist. If a forwarded write gets no response, the
+    /// follower also waits this long for the write to appear in its own log.
     pub leader_within: Duration,
 }
 
@@ -75,8 +76,8 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
     let mut taken = Vec::new();
     let mut last_proposed = Instant::now();
     let mut serial = 0;
-    // The serial numbers of the entries in flight that have a fenced write. Other tasks can wait
-    // until those entries have an outcome.
+    // The serial numbers of the entries in flight that have a fenced write. The store's
+    // `await_undecided_writes` waits until those entries have an outcome.
     let undecided = &route.shared.undecided;
     loop {
         let depth = in_flight.len();
@@ -143,8 +144,9 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
     let deadline = Instant::now() + route.leader_within;
     let mut pending = entry;
     loop {
-        // Wait for a quorum first. Once the entry is in the log of a leader that lacks a quorum,
-        // the entry's outcome is unknown.
+        // A leader without a quorum could append the entry but not commit it, and the writers would
+        // not learn whether it takes effect later. So such a leader holds the entry back. At the
+        // deadline, it can then report that the writes certainly did not happen.
         while !route.detector.has_quorum() && route.raft.is_leader() {
             if Instant::now() >= deadline {
                 return send_outcomes(pending, Err(CommitError::NoQuorum));
@@ -247,7 +249,9 @@ async fn forward(
         return Err(CommitError::NoQuorum);
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
-    // The forwarded batch is fenced by the leader's epoch. `sent` watches for it in the local log.
+    // Fence the batch with the leader's epoch, although its writers did not. Then, once the local
+    // log reaches a later epoch without the batch, the writes certainly did not happen. Despite its
+    // name, `send` only builds the batch, and `sent` watches for the batch in the local log.
     let (batch, mut sent) = shared.forwarded.send(leader_epoch, txns);
     let response = tokio::select! {
         biased;
@@ -269,7 +273,7 @@ async fn forward(
     };
     match outcomes.0.first() {
         // The whole batch was logged in an epoch other than `leader_epoch`, so none of it took
-        // effect.
+        // effect. `NoQuorum` makes `propose_entry` retry the writes.
         Some(Err(Refusal::Deposed)) => Err(CommitError::NoQuorum),
         _ => Ok(outcomes),
     }

@@ -88,6 +88,8 @@ struct Demands {
 }
 
 impl Demands {
+    /// Returns the first index to keep. It is `wanted`, unless a follower needs an earlier entry. A
+    /// follower that needs an entry before `oldest_allowed` is too far behind, and is disregarded.
     fn log_start(&self) -> u64 {
         let needs = self.catching_up.iter().copied();
         let allowed = needs.filter(|next| *next >= self.oldest_allowed);
@@ -124,8 +126,9 @@ impl Retention {
     /// 3. `purge_before` removes the entries before the resulting start.
     pub async fn run(self) {
         let mut progress = BTreeMap::new();
-        // The log's end is sampled every `log_age`. The entries before the older sample, `old_end`,
-        // are therefore at least that old.
+        // To find the entries that are older than `log_age`, the log's end is sampled at that
+        // interval. `recent_end` is the latest sample, and `old_end` is the one before. So every
+        // entry before `old_end` is at least `log_age` old.
         let (mut old_end, mut recent_end, mut next_sample) = (0, 0, Instant::now());
         loop {
             sleep(self.limits.trim_every).await;
@@ -198,6 +201,7 @@ impl Retention {
         let mut needed = Vec::new();
         for (id, matched) in replication {
             let sent = snapshots.get(&id).copied().unwrap_or_default();
+            // A follower that was sent a snapshot needs only the entries after that snapshot.
             let next_index = matched.next_index().max(sent.next_index);
             let has_whole_log = matched.map(|log_id| log_id.index) == metrics.last_log_index;
             let last = progress.entry(id).or_insert(Progress {
@@ -220,7 +224,8 @@ impl Retention {
 
     /// Purges the log entries below `start`. Returns `None` if Raft has stopped.
     async fn purge_before(&self, start: u64) -> Option<()> {
-        // openraft purges only what its snapshot covers. Building that snapshot costs nothing.
+        // openraft purges only the entries that its latest snapshot covers, so request a snapshot
+        // first, which is cheap. If it is not ready in time, a later call does the purge.
         let mut snapshot = self.raft.watch_snapshot_progress();
         self.raft.trigger().snapshot().await.ok()?;
         let covered = snapshot.wait_until(|last| last.next_index() >= start);

@@ -1,11 +1,12 @@
 //! The *survey*: at each start, a replica asks the other voters for their votes and the ends of
-//! their logs (ADR 51).
+//! their logs (ADR 51). A replica's `Vote` is the newest term that it knows, together with the
+//! candidate that it supports in that term.
 //!
 //! The replica's disk may have been rolled back, for example by restoring a virtual machine, and
 //! the replica would then have forgotten votes and log entries. So it adopts any newer vote. It
-//! also gives the voters' last log IDs to the `RollbackGuard`, which denies this replica's vote to
-//! candidates with a shorter log. The guard keeps the replica out of Raft until the survey calls
-//! `open`.
+//! also gives the voters' last log IDs to the `RollbackGuard`, which keeps this replica from
+//! electing a candidate whose log is shorter than theirs. The guard also keeps the replica out of
+//! Raft until the survey calls `open`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use crate::raft::{LogId, Vote};
 /// How long a start waits for a voter that does not respond.
 const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
-/// For this many election timeouts, the guard denies votes because of the surveyed logs. That gives
-/// the voter with the longest log time to get elected.
+/// The survey expires after this many election timeouts, and the guard then stops refusing
+/// candidates because of it. Until then, the voter with the longest log has time to get elected.
 pub(crate) const LIFETIME_IN_ELECTIONS: u32 = 20;
 
 pub(crate) struct Survey {
@@ -90,6 +91,7 @@ impl Survey {
     /// the replica sends itself a vote request. No candidate receives the response, so no candidate
     /// gains a vote.
     async fn adopt(&self, seen: Vote) {
+        // A vote is `committed` once its candidate has won. A vote request carries one that is not.
         let vote = Vote {
             committed: false,
             ..seen
@@ -112,8 +114,9 @@ impl Survey {
             let Ok(response) = self.raft.vote(request).await else {
                 return;
             };
-            // A changed vote is checked again, because another voter's response may have changed
-            // it. An unchanged vote means that the request was refused.
+            // If this replica's vote is unchanged, openraft has refused the request, so give up. If
+            // it has changed, the cause may be a concurrent `adopt` of another voter's older vote.
+            // So compare again.
             if response.vote == own {
                 return;
             }

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! frame:              length (4 bytes), CRC-32 (4), body
-//! the first body:     magic (8), revision (8), number of objects (8), optionally the level (4)
+//! the first body:     magic (8), revision (8), number of objects (8), optionally a log version (4)
 //! each later body:    objects, each as key length (4), key, revision (8), JSON length (4), JSON
 //! ```
 
@@ -26,7 +26,7 @@ use crate::replication::level::Level;
 /// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
 /// Replaces `MAGIC` if the first frame holds a *level*, which is the version of the log entry
-/// formats that the cluster uses. Level 1 is not written.
+/// formats that the cluster uses. A snapshot of level 1 has `MAGIC`, and no such field.
 const MAGIC_WITH_LEVEL: &[u8; 8] = b"CRVSNAP\x02";
 /// A frame is sent once its body has this many bytes.
 const FULL_BODY_BYTES: usize = 512 << 10;

@@ -1,5 +1,5 @@
-//! A simulated disk in memory. It records the order of the writes since the last flush, so that a power failure can
-//! keep any prefix of them.
+//! A simulated disk in memory. It records the writes since the last flush, so that a test can
+//! choose how many of them survive a power failure (see [`Disk::restore`]).
 //!
 //! The disk holds the Raft log, named metadata records, and the objects. Objects are stored in
 //! numbered sets, the *generations*. A generation's *applied record* names the last log entry that
@@ -164,9 +164,9 @@ impl Disk {
         self.0.lock().dead = true;
     }
 
-    /// Restores the power, and returns the number of lost writes. The first `keep` unflushed writes
-    /// survive. Log appends count as the last writes, and so are lost first, because no other write
-    /// depends on them.
+    /// Restores the power, and returns the number of lost writes. The unflushed writes are put in
+    /// order, and the first `keep` of them survive. The log appends go last in that order, and so
+    /// are lost first, because no other write depends on them.
     pub fn restore(&self, keep: usize) -> usize {
         let mut disk = self.0.lock();
         let mut unflushed = std::mem::take(&mut disk.unflushed);
@@ -246,6 +246,8 @@ impl Backend for Powered {
         if disk.written.log.range(from..).next().is_some() {
             disk.truncations += 1;
         }
+        // `restore` replays the appends last, which would bring truncated records back. So remove
+        // those records from the unflushed appends.
         for write in &mut disk.unflushed {
             if let Write::Append(records) = write {
                 records.retain(|(index, _)| *index < from);
@@ -382,7 +384,8 @@ impl Backend for Powered {
         Ok(())
     }
 
-    /// Flushes only the log appends, unless a truncation is pending too.
+    /// Flushes only the log appends. If a truncation is unflushed too, everything is flushed in
+    /// order. Otherwise that truncation could later remove records that were appended after it.
     fn flush_log(&mut self) -> io::Result<()> {
         let mut disk = self.disk.lock();
         let truncated = |write: &Write| matches!(write, Write::Truncate(_));

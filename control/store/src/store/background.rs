@@ -130,7 +130,8 @@ pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Recei
 /// Runs the disk thread's loop as a task, in simulated time.
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn start_simulated_disk(tasks: &Tasks, writer: Writer, latency: Latency) -> IoHandle {
-    // Only the simulator uses this. As in the thread's queue, `Limits::proposals` bounds what is in flight.
+    // The queue needs no bound of its own. As with the disk thread's queue, `Limits::proposals`
+    // already limits the writes that are in flight.
     let (jobs, queue) = mpsc::unbounded_channel();
     tasks.spawn("disk", simulated::run(writer, queue, latency));
     IoHandle::Task(jobs)
@@ -150,9 +151,10 @@ pub(crate) fn start_proposer(
     sender
 }
 
-/// Starts the *survey*, which asks the other voters for their votes and logs in case this replica's
-/// disk was rolled back. `survey.guard` keeps the replica out of Raft until the survey has
-/// finished. If there are no other voters, the guard is opened at once.
+/// Starts the *survey*, which asks the other voters for their votes and logs. This replica's disk
+/// may have been rolled back, and would then lack a vote or entries that the others rely on. So
+/// `survey.guard` keeps the replica out of Raft until the survey has finished. If there are no
+/// other voters, the replica is let in at once.
 pub(crate) async fn start_survey(tasks: &Tasks, survey: Survey) {
     let voters = survey.voters().await;
     if voters.is_empty() {
@@ -308,8 +310,9 @@ pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, wit
                 // A new leader has no response yet. The votes that elected it count as contact.
                 state.leader_since.lock().unwrap_or(begun).elapsed()
             };
-            // A leader that has just stepped down has not heard from its successor yet, so its last
-            // contact as the leader still counts.
+            // A leader that has just stepped down has not heard from its successor yet, so its
+            // measured silence can be long although it was in contact a moment ago. Therefore use
+            // the time since `last_contact`, which earlier ticks recorded, if that is shorter.
             let silent = measured_silence.min(last_contact.elapsed());
             last_contact = Instant::now() - silent;
             let has_contact = silent < within;
@@ -325,7 +328,8 @@ pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, wit
     });
 }
 
-/// Shrinks the watch history, the caches, and the part of the log that is in memory.
+/// Shrinks the watch history, the caches of decoded and serialized objects, and `tail`, which is
+/// the part of the Raft log that is in memory.
 pub(crate) fn start_housekeeping(tasks: &Tasks, shared: &SharedState, tail: Arc<Mutex<Tail>>) {
     let (watch_cache, applied) = (shared.watch_cache.clone(), shared.applied.subscribe());
     tasks.spawn("housekeeping", async move {
@@ -370,8 +374,8 @@ pub(crate) fn start_reclaim(
     });
 }
 
-/// Periodically updates all views. Otherwise a view that is seldom read would keep replaced objects
-/// in memory.
+/// Periodically updates all views. A view that is seldom read would otherwise keep referring to old
+/// versions of objects, and so keep them in memory.
 pub(crate) fn start_view_maintenance(tasks: &Tasks, shared: &Arc<SharedState>) {
     let (watch_cache, shared) = (shared.watch_cache.clone(), Arc::downgrade(shared));
     tasks.spawn("views", async move {

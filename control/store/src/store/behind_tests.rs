@@ -35,8 +35,10 @@ const NAMES: u32 = 12;
 /// often interrupt it.
 fn config(digests: &Digests) -> StoreConfig {
     let behind = WriteBehind {
+        // Collect changes for `span`, and keep the objects on disk at least `lag` behind the log.
         span: Duration::from_millis(20),
         lag: Duration::from_millis(30),
+        // Start early if `bytes` are pending. Write `step` bytes at a time, with pauses of `pace`.
         bytes: 2000,
         step: 100,
         pace: Duration::from_millis(1),
@@ -93,7 +95,7 @@ fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
     txn
 }
 
-/// Raises the version of the log's format, so that updates are logged as deltas.
+/// Switches to a newer log format, which records an update as a difference from the old object.
 async fn log_updates_as_deltas(store: &Store) {
     let epoch = store.leadership().borrow().unwrap();
     let reports = BTreeMap::from([(store.identity().node, store.supports())]);
@@ -226,6 +228,7 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
                 reply: oneshot::channel().0,
             },
         ]);
+        // The batch has completed. Each object is larger than `step`, so it took its own write.
         if !disk.is_dead() {
             assert!(
                 operations > u64::from(NAMES),
@@ -241,8 +244,9 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
     }
 }
 
-/// A job with a new commit index does not wake the writer, but that index must be written within
-/// `COMMIT_INDEX_DELAY`. So the writer must not sleep longer while it has pending work.
+/// A new commit index must be written to disk within `COMMIT_INDEX_DELAY`, but its arrival does not
+/// wake the disk writer. So a writer with pending changes must wake by itself within that time,
+/// even if those changes are not due for an hour.
 #[test]
 fn a_writer_with_pending_changes_wakes_in_time_to_write_the_commit_index() {
     let digests = Digests::default();

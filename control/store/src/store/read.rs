@@ -50,7 +50,8 @@ pub struct TooNew {
     pub current: Revision,
 }
 
-/// Runs one barrier at a time, each for all readers that arrived before it started. One of those readers runs it.
+/// Runs one barrier at a time, each for all readers that arrived before it started. One of those
+/// readers runs it.
 #[derive(Clone, Default)]
 pub(super) struct Rounds(Arc<Mutex<Waiting>>);
 
@@ -113,7 +114,8 @@ impl Rounds {
         result
     }
 
-    /// Yields while more readers keep arriving. Letting them join is cheaper than another round trip to a quorum.
+    /// Yields while more readers keep arriving. Letting them join is cheaper than another round
+    /// trip to a quorum.
     async fn gather(&self) {
         let mut waiting_before = 0;
         for _ in 0..MAX_YIELDS {

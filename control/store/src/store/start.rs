@@ -163,8 +163,8 @@ impl Store {
             inner: Arc::new(inner),
         };
         store.bootstrap_and_elect().await?;
-        // Until now, each change came from the log's replay, and the watch cache kept it for
-        // clients that resume their watches.
+        // The changes so far came from replaying the log. The watch cache has kept them, so that
+        // clients can resume their watches after a restart. Tell the cache that the replay is over.
         store.inner.shared.watch_cache.end_replay();
         Ok(store)
     }
@@ -228,8 +228,8 @@ impl Store {
     }
 }
 
-/// Starts the disk writer inline in the sender of each job, in a task, or on a thread. For a
-/// thread, also returns a receiver that completes when the thread exits.
+/// Starts the disk writer. Depending on `mode`, a job runs in the caller that sends it, in a task,
+/// or on a thread. For a thread, also returns a receiver that completes when the thread exits.
 #[cfg_attr(not(any(test, feature = "test-hooks")), allow(unused_variables))]
 fn start_writer(
     tasks: &Tasks,
@@ -258,6 +258,7 @@ fn start_writer(
 /// A running Raft node, and the state that its network layer shares with the rest of the store.
 struct Consensus {
     raft: Raft,
+    /// Restricts this replica's votes in case its disk was rolled back. See [`start_raft`].
     guard: Arc<RollbackGuard>,
     /// The failure detector, which tracks whether the leader or a quorum is reachable.
     detector: Arc<Detector>,
@@ -329,8 +330,10 @@ fn start_leader_tasks(
         leader_contact.clone(),
         config.timing.contact,
     );
+    // `roles` reports each change of Raft's vote, role or membership.
     let roles = background::start_roles(tasks, raft);
     background::start_leadership(tasks, roles.clone(), shared, leadership.clone());
+    // This stops Raft's heartbeat timer while the leader is the only member, to save CPU.
     background::start_ticker_control(tasks, raft.clone(), roles.clone());
     background::start_elections(tasks, raft.clone(), roles, detector.clone());
     (leadership, leader_contact)

@@ -1,6 +1,6 @@
-//! Finds the watchers of each event in the cases where the object must be decoded, as for a field
-//! selector. A background task, the *dispatcher*, does this outside Raft's apply loop, and decodes
-//! each event once for all watchers.
+//! Decides which watchers get an event, for watches whose selector needs the decoded object, such
+//! as a field selector. Decoding is slow, so a background task, the *dispatcher*, does it outside
+//! Raft's apply loop, and decodes each event once for all watchers.
 //!
 //! A [`Ring`] holds the recent events of one kind. Each dispatcher works for one *router*, which
 //! serves the ring's watches that select by the same attributes, such as `status.phase`. The router
@@ -66,7 +66,8 @@ enum Progress {
     RouterRemoved,
 }
 
-/// Routes the next batch of events, from after `router.routed` up to `until`.
+/// Sorts the next batch of events into topics. The batch starts after `router.routed`, the last
+/// revision that the router has handled, and ends at `until` at the latest.
 fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
     // Step 1: copy a batch of events under the read lock.
     let mut events = Vec::new();
@@ -106,8 +107,8 @@ fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
             Some(router) if Arc::ptr_eq(&router.attributes, &attributes) => router,
             _ => return Progress::RouterRemoved,
         };
-        // `Gone` means that the ring evicted some events before they were routed. `floor` is the
-        // revision up to which it has evicted events.
+        // The ring drops its oldest events, and has dropped those up to the revision `floor`.
+        // `Gone` means that some of them were not routed yet, so the router continues after them.
         if read == Err(Gone) && router.routed < history.floor {
             router.skip_to(history.floor);
         }
@@ -116,8 +117,8 @@ fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
                 router.route(event.revision, topics, history.floor);
             } else {
                 tracing::error!(key = %event.entry.key, "a watch filter panicked; this is a bug");
-                // After a skip, the watchers read the skipped events directly from the ring, so no
-                // watcher misses this event.
+                // The event's topics are unknown. `skip_to` makes all the router's watchers read
+                // the events up to this one directly from the ring, so none of them misses it.
                 router.skip_to(event.revision.max(router.routed));
             }
         }

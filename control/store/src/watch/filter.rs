@@ -13,8 +13,8 @@ use crate::objects::entry::Entry;
 use crate::objects::query::field::{Field, digest, keyed_hash};
 use crate::watch::event::Event;
 
-/// The most conditions and topics of one watch. Conditions beyond these limits are not used for
-/// routing.
+/// The most conditions and topics of one watch. A condition beyond these limits is dropped, so the
+/// watch is woken by more events than it needs.
 const MAX_CONDITIONS: usize = 8;
 const MAX_TOPICS: usize = 16;
 /// The hash with which `mix` starts.
@@ -48,7 +48,7 @@ impl Attribute {
     }
 
     /// Whether this is the namespace, the name or the node, which have the lowest IDs.
-    fn is_coarse(&self) -> bool {
+    fn is_namespace_name_or_node(&self) -> bool {
         self.id() <= Attribute::Node.id()
     }
 
@@ -166,7 +166,8 @@ impl WatchFilter {
         self.with(Attribute::Predicate(name, test), vec![PASSED])
     }
 
-    /// Adds a condition, unless it exceeds a limit or its attribute already has a condition.
+    /// Adds a condition, unless it has no values, exceeds a limit, or its attribute already has a
+    /// condition. The namespace, the name and the node are exempt from [`MAX_CONDITIONS`].
     fn with(mut self, attribute: Attribute, values: Vec<u64>) -> Self {
         // Each combination of values is a topic, so the new condition multiplies their number.
         let value_counts = self
@@ -177,7 +178,7 @@ impl WatchFilter {
         if topic_count == 0 || topic_count > MAX_TOPICS {
             return self;
         }
-        if self.conditions.len() >= MAX_CONDITIONS && !attribute.is_coarse() {
+        if self.conditions.len() >= MAX_CONDITIONS && !attribute.is_namespace_name_or_node() {
             return self;
         }
         let existing = self
@@ -190,7 +191,8 @@ impl WatchFilter {
         self
     }
 
-    /// Adds conditions for the namespace and the name, as far as all keys of `range` share them.
+    /// Adds the conditions that `range` implies. A range of one object gives its namespace and
+    /// name, and a range of one whole namespace gives that namespace.
     pub(super) fn within(self, range: &KeyRange) -> Self {
         let (namespace, name) = namespace_and_name(&range.start);
         if *range == KeyRange::one(&range.start) {
@@ -205,11 +207,12 @@ impl WatchFilter {
         }
     }
 
-    /// Keeps only the conditions on namespace, name and node. These three attributes can be
-    /// combined in few ways, so such filters have few distinct values of `router_id`.
+    /// Keeps only the conditions on namespace, name and node. Each distinct set of attributes adds
+    /// work to every event, so the number of sets is limited. At that limit, a watch with a new set
+    /// falls back on these three attributes, which can form only a few sets.
     pub(super) fn coarse(mut self) -> Self {
         self.conditions
-            .retain(|condition| condition.attribute.is_coarse());
+            .retain(|condition| condition.attribute.is_namespace_name_or_node());
         self
     }
 

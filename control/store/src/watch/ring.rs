@@ -1,8 +1,8 @@
 //! Stores recent events for watches, and wakes only the watches that an event may match.
 //!
-//! A [`Ring`] holds the recent events of one kind, bounded in bytes and age. Each of its routers is
-//! an index by some attributes, such as the label `app`. A *topic* is one entry of such an index:
-//! it lists the revisions of the events with one watched combination of values.
+//! A [`Ring`] holds the recent events of one kind, bounded in bytes and age. A *router* is an
+//! index of those events by some attributes, such as the label `app`. A *topic* is one entry of a
+//! router, such as `app=web`: it lists the revisions of the events with those values.
 //!
 //! The *floor* of a ring or a topic is the revision after which it has all events.
 //!
@@ -79,8 +79,8 @@ impl Ring {
         self.state.write().demand.last_use = Some(Instant::now());
     }
 
-    /// Appends an event, and evicts old events beyond `limit` bytes. `round` has the current time
-    /// and the other inputs that decide whether an event is spared.
+    /// Appends an event, and evicts old events beyond `limit` bytes. `round` may spare a recent
+    /// event from that eviction, if clients use this kind or a watch may still need the event.
     pub fn push(&self, event: Arc<Event>, limit: usize, round: EvictionRound) {
         let RingState {
             history,
@@ -103,7 +103,8 @@ impl Ring {
         });
     }
 
-    /// Wakes the watchers of the pushed events. Their revision must have been published.
+    /// Wakes the watchers of the pushed events. The caller must first publish the events'
+    /// revision, because watchers read only up to the published revision.
     pub fn wake(&self) {
         let mut to_wake = Vec::new();
         for router in self.state.write().routers.values_mut() {
@@ -170,9 +171,10 @@ impl Ring {
         });
         router.subscribe(&subscription.topics, &subscription.woken);
         if router.routed > *cache.published.borrow() {
-            // An event was routed before these topics existed, and its revision is about to be
-            // published to readers. The topics do not list the event, so they are marked to wake
-            // the watcher anyway.
+            // A commit has pushed an event, but has not yet published its revision, so the watcher
+            // cannot read the event yet. The event may have been routed before these topics
+            // existed, and the commit would then not wake the watcher. `touch` makes the next
+            // `wake` include these topics.
             router.touch(&subscription.topics);
         }
         Some(subscription)

@@ -2,8 +2,11 @@
 //!
 //! A *router* serves the watches that select by the same attributes, such as the namespace or a
 //! label. It has a *topic* for each combination of values that is watched. A topic lists the
-//! revisions of its events, so its watchers need not read the events of other topics. They also do
-//! not expire when the *ring*, the buffer of the kind's recent events, evicts those other events.
+//! revisions of its events, so its watchers need not read the events of other topics.
+//!
+//! The events themselves are in the *ring*, the buffer of the kind's recent events. A watch ends
+//! with 410 Gone if the ring evicts an event that the watch has yet to read. With a topic, only the
+//! topic's own events count for that.
 //!
 //! ```text
 //! router for namespace and the label app
@@ -24,9 +27,9 @@ use super::filter::{Attribute, TopicId};
 
 /// A topic that is younger than this is removed as soon as its last watcher leaves.
 const MIN_AGE_TO_LINGER: Duration = Duration::from_secs(60);
-/// How long an older topic outlives its last watcher. A client whose watch timed out can then
-/// resume even if the ring has evicted the client's last revision, because the topic shows that the
-/// client missed nothing.
+/// How long an older topic outlives its last watcher. A client whose watch timed out resumes from
+/// the last revision that it saw, which the ring may have evicted by then. If the topic still
+/// exists and has had no event since, the client has missed nothing, and need not list again.
 const LINGER: Duration = Duration::from_secs(10);
 
 pub(super) struct Router {
@@ -38,7 +41,7 @@ pub(super) struct Router {
     pub routed: Revision,
     topics: HashMap<TopicId, Topic>,
     /// Topics whose watchers are yet to be woken.
-    touched: Vec<TopicId>,
+    topics_to_wake: Vec<TopicId>,
 }
 
 /// Stops its task when dropped.
@@ -61,6 +64,7 @@ struct Topic {
 }
 
 impl Topic {
+    /// Drops the revisions whose events have left the ring: those up to `evicted_up_to`.
     fn evict(&mut self, evicted_up_to: Revision) {
         while let Some(&oldest) = self.revisions.front()
             && oldest <= evicted_up_to
@@ -82,7 +86,7 @@ impl Router {
             dispatcher,
             routed,
             topics: HashMap::new(),
-            touched: Vec::new(),
+            topics_to_wake: Vec::new(),
         }
     }
 
@@ -118,8 +122,8 @@ impl Router {
         }
     }
 
-    /// Adds the event at `revision` to those of the topics `ids` that are watched. An event has up
-    /// to two topics: those of the object before and after the change.
+    /// Adds the event at `revision` to its topics. `ids` names the topics of the object before and
+    /// after the change. A topic that does not exist has no watchers, and is skipped.
     pub fn route(
         &mut self,
         revision: Revision,
@@ -134,7 +138,7 @@ impl Router {
             if let Some(topic) = self.topics.get_mut(&id) {
                 topic.evict(evicted_up_to);
                 topic.revisions.push_back(revision);
-                self.touched.push(id);
+                self.topics_to_wake.push(id);
             }
         }
     }
@@ -146,20 +150,20 @@ impl Router {
         for (id, topic) in &mut self.topics {
             topic.revisions.clear();
             topic.complete_after = revision;
-            self.touched.push(*id);
+            self.topics_to_wake.push(*id);
         }
     }
 
     /// Marks the topics `ids` so that their watchers are woken.
     pub fn touch(&mut self, ids: &[TopicId]) {
-        self.touched.extend(ids);
+        self.topics_to_wake.extend(ids);
     }
 
     /// Collects the watchers of the topics that changed since the last call.
     pub fn take_woken(&mut self, into: &mut Vec<Arc<Notify>>) {
-        self.touched.sort_unstable();
-        self.touched.dedup();
-        for id in self.touched.drain(..) {
+        self.topics_to_wake.sort_unstable();
+        self.topics_to_wake.dedup();
+        for id in self.topics_to_wake.drain(..) {
             if let Some(topic) = self.topics.get(&id) {
                 into.extend(topic.watchers.iter().cloned());
             }

@@ -157,7 +157,8 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     for mut watch in slow.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Err(Gone));
     }
-    // A new watch has no index of the evicted events, so it cannot start at revision 0.
+    // No router has indexed the evicted events for pod 4. A new watch of that pod may have missed
+    // one of them, so it cannot start at revision 0.
     assert!(watches_of(&cache, 4, 0).iter().all(Result::is_err));
 }
 
@@ -311,6 +312,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
 #[tokio::test(start_paused = true)]
 async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_quiet_ones() {
     let cache = WatchCache::new(RingLimits::default(), Revision(0));
+    // Pods are the quiet kind, with five events. Ten busy kinds get about 100 events each.
     for revision in 1..=5 {
         publish(&cache, None, &pod(revision, "a/p", "n", "a"));
     }
@@ -383,8 +385,9 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     );
     // This caches the event's encoding.
     event.frame(|| event.entry.json.clone());
-    // Each step has the seconds that pass, whether the event's encoding is still cached, and
-    // whether the event is still kept.
+    // Each step has the seconds that pass, whether the event's encoding (its frame) is still
+    // cached, and whether the event is still kept. The frame is freed at 5 s, and the event at 75
+    // s.
     for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         cache.shrink(Instant::now());
@@ -413,7 +416,8 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
     let kind = KeyRange::prefix("/registry/core/kind0/");
     let watch = cache.watch(kind, WatchFilter::default(), Revision(0));
     let oldest = cache.changes("/registry/core/kind0/", Revision(0), Revision(40));
-    // Each event is referenced by the ring and by `oldest`, and the first one also by the watch.
+    // `oldest` has the events of `kind0` at the revisions 20 and 40. The ring and `oldest` hold a
+    // reference to each. A third reference shows that the watch has read the event ahead.
     let references = Vec::from_iter(oldest.unwrap().iter().map(Arc::strong_count));
     assert_eq!(
         references,

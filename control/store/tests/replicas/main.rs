@@ -83,6 +83,7 @@ impl Cluster {
             .keys()
             .map(|id| (*id, format!("server-{id}")))
             .collect();
+        // No replica has bootstrapped itself, so create the Raft cluster with all three as members.
         stores[&1].form(members).await.unwrap();
         Cluster { links, stores }
     }
@@ -236,6 +237,7 @@ async fn a_new_leader_waits_for_a_slow_voter_before_refusing_a_membership_change
         match result {
             // A leader that refused at once, without waiting, would fail here.
             Ok(()) if slow_answers => {}
+            // Without `slow`, the removal would leave no majority, and the transfer has no target.
             Err(MemberError::Majority { .. } | MemberError::Silent(_)) if !slow_answers => {}
             other => panic!("removes: {removes_old}, answers: {slow_answers}: {other:?}"),
         }
@@ -261,9 +263,9 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each follower in turn is wrongly told that the leader has exited, and starts a pre-vote. Both
-    // pre-votes must fail, so the epoch stays the same. In particular, the first follower's false
-    // alarm must not make it grant the second follower's pre-vote.
+    // Each follower in turn is wrongly told that the leader has exited, and starts a pre-vote. The
+    // other follower still hears from the leader, so it must refuse, even if it has had a false
+    // alarm itself. No election follows, and the epoch stays the same.
     let epoch = *cluster.stores[&old].leadership().borrow();
     for id in [successor, lagging] {
         cluster.stores[&id].peer().leader_ended(old).await;
@@ -414,7 +416,8 @@ async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
     // The leader must purge the missed entries from its log before the partition heals. It delays
     // the purge while replication is in flight, so keep writing until its log has shrunk.
     let leader_log_bytes = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
-    // The log may have been purged already, so a small log counts as shrunk too.
+    // Wait until the log is a third of its present size. If it was just purged, it may never get
+    // that small, so any size below a third of 100,000 bytes is accepted too.
     let shrunk_bytes = leader_log_bytes(&cluster).max(100_000) / 3;
     for n in 0.. {
         if leader_log_bytes(&cluster) < shrunk_bytes {

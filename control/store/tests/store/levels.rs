@@ -245,6 +245,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
     assert!(refused.to_string().contains("server 3"), "{refused}");
     cluster.write(60..80).await;
     let entries = cluster.assert_same_states().await;
+    // Most of the 80 writes succeed, and each of those is an entry.
     assert!(entries > 60, "{entries}");
     assert!(cluster.stores.values().all(|store| store.level() == OLD));
 

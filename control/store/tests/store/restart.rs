@@ -138,8 +138,9 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
     while store.status().log_bytes > 2_000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // The log is now trimmed in memory. By the time this commit returns, the disk thread has begun
-    // to write the objects, which must precede the purge on disk.
+    // So far the log is purged only in memory. The disk thread must write the objects to the
+    // database before it can purge the log on disk. One more commit makes sure that the thread has
+    // begun that work before the shutdown.
     store.commit(put("last", 1)).await.unwrap();
     store.shutdown().await;
     let store = Store::open(batching_config(dir.path())).await.unwrap();

@@ -55,7 +55,7 @@ impl History {
         state.raise_level(level::Level::SPLICES);
         let (mut log, mut states) = (Vec::new(), Vec::new());
         for index in 0..ENTRIES {
-            // Only entry 0 writes object 0.
+            // The random number is at least 1, so `min` yields object 0 only for entry 0.
             let key = key_of(index.min(random.random_range(1..OBJECTS)));
             let json = format!(r#"{{"metadata":{{}},"a":"{index:03}","b":"{:300}"}}"#, "");
             let object = Encoded::new(json).unwrap();
@@ -85,8 +85,9 @@ impl History {
         }
     }
 
-    /// Writes a replica whose objects are as of the entry `applied`, except that those with an even
-    /// number are as of `until`. A crash while objects are being written leaves such a mix. Returns
+    /// Writes a replica that crashed while it was advancing its stored objects from the entry
+    /// `applied` to the entry `until`. The even-numbered objects are already as of `until`, and the
+    /// others are still as of `applied`. If the two are equal, no write was interrupted. Returns
     /// the offset at which each entry ends in the journal.
     fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
         let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
@@ -199,8 +200,9 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let gap = gap.unwrap_or(ENTRIES);
         let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
         let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
-        // Each object must be as of the last entry before the gap (`kept`). Only if the gap is
-        // within the interrupted write may an even-numbered object be as of `until` (`newer`).
+        // Each object must be as of the last entry before the gap (`kept`). But if the gap is at
+        // or before `until`, the interrupted write has already stored changes of lost entries. An
+        // even-numbered object may then be as of `until` (`newer`).
         let is_partial = gap <= until;
         let mut ahead = BTreeSet::new();
         for number in 0..OBJECTS {
@@ -271,7 +273,7 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
     history.write(&config, applied, until);
     let (mut backend, encryptor) = open(&config).unwrap().writer.into_parts();
     let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
-    // A new leader replaces the entries from index 10 on with one of its own.
+    // A new leader replaces the entries from index 10 on with one of its own, so the log has 11.
     guard.lower(11).unwrap();
     backend.truncate(10).unwrap();
     append(&mut *backend, &encryptor, &[entry(2, 10, None)]);
@@ -283,6 +285,7 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
     fs::write(&journal, bytes).unwrap();
     let salvage = Salvage::read(&config).unwrap().unwrap();
     // The truncated entries are still in the journal. They must be neither replayed nor reported.
+    // The new entry 10 is blank, so the state is that after entry 9.
     assert_eq!(
         salvaged_state(&salvage).digest(),
         history.states[9].digest()

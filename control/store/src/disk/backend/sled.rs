@@ -3,8 +3,9 @@
 //! sled stores key-value pairs (*rows*) in named trees: one for the Raft log, one for Raft's
 //! metadata, and one for each *generation* of the objects. A Raft snapshot starts a new generation.
 //!
-//! New log records first go to one of two alternating plain files, the *journals*. That is three
-//! times as fast as a write to sled, to which the records are copied later.
+//! New log records first go to a plain file, a *journal*, which is three times as fast as a write
+//! to sled. There are two journals. While the active one fills, the records of the other one are
+//! copied to sled in small steps. When the active one is full, the two swap roles.
 
 use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
@@ -55,7 +56,7 @@ const APPLIED: &[u8] = b"a";
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The bytes of log records that one `step_deferred` copies from a journal to sled.
 const STEP_BYTES: usize = 32 << 10;
-/// The most bytes that it copies under heavy writes, enough to keep up with the largest commits.
+/// The most bytes that one step copies under heavy writes. It keeps up with the largest commits.
 const MAX_STEP_BYTES: usize = 4 << 20;
 /// The maximum size of each journal file.
 const JOURNAL_SIZE: usize = 128 << 20;
@@ -251,8 +252,9 @@ impl Backend for SledBackend {
         })
     }
 
-    /// With `applied`, all rows go into one atomic batch. Otherwise each object is written by
-    /// itself. A long object takes several rows, its *pieces*, which still need a batch.
+    /// With an `applied` record, all objects and that record go into one atomic batch. Otherwise
+    /// each object is written by itself. A long object is split into several rows, its *pieces*, so
+    /// it needs a batch of its own even then.
     fn write_objects(
         &mut self,
         generation: u64,
@@ -266,14 +268,15 @@ impl Backend for SledBackend {
                 new.insert(State::new(self.disk.open_tree(&state_name(generation))?))
             }
         };
-        // These bytes are reported to `count_write` once they are written, so that it can sync.
+        // The bytes not yet reported to `count_write`, which syncs whenever enough have added up.
         let mut pending_bytes = 0;
         let mut batch = Batch::default();
         for (key, record) in ops {
             // `record` is `None` for a removal. `row` is the key of the object's first piece.
             let (row, record) = state.lay_out(&mut self.disk, &key, record, self.is_on_trial)?;
             pending_bytes += row.len() + record.as_ref().map_or(0, Vec::len);
-            // A new or removed object counts as one piece, since the first row is always changed.
+            // `state.pieces` lists only objects with several pieces. A removal counts as one new
+            // piece: the `match` below removes the first row, and the loop removes the others.
             let old_pieces = state.pieces.remove(&key).unwrap_or(1);
             let new_pieces = match &record {
                 Some(record) => pieces(record).len() as u32,
@@ -349,11 +352,12 @@ impl Backend for SledBackend {
                 if let Some(old_row) = object.old_row {
                     // The old layout did not escape NUL, so such a row may collide with another.
                     let may_collide = key.contains('\0');
+                    // An interrupted migration wrote the new rows, but left the old ones behind.
                     let is_half_migrated = object.record.is_none();
                     if may_collide || is_half_migrated {
                         to_migrate_now.push((key.clone(), old_row));
                     } else {
-                        // Migrate it later, because the upgrade may be rolled back.
+                        // Keep the old layout for now, which a rolled-back release can still read.
                         state.unmigrated.insert(key.clone(), old_row);
                     }
                 }
@@ -426,7 +430,8 @@ impl Backend for SledBackend {
         Ok(self.states.keys().copied().collect())
     }
 
-    /// Writes new log records last, because they may depend on any other write.
+    /// Syncs sled before it writes the new log records, because those may depend on any other
+    /// write. `log.write` returns false if the records do not fit into the journal.
     fn flush(&mut self) -> io::Result<()> {
         self.sync()?;
         let is_journaled = self.log.write()?;

@@ -42,10 +42,12 @@ const BACKLOG_STEPS: usize = 64;
 const PACED_STEPS: usize = 512;
 /// A checkpoint that would take at most this many steps is written in one atomic step instead.
 const ATOMIC_STEPS: usize = 4;
-/// The longest redo record. sled would put a longer value in a blob file, which our fdatasync does not cover.
+/// The longest redo record. The database, sled, would put a longer value in a separate blob file,
+/// which the store's fdatasync does not cover.
 const MAX_REDO_RECORD: usize = 64 << 10;
-/// How long a new commit index may stay unwritten. A restart applies the log up to the written
-/// index without a leader. The server may need the objects from those entries to reach a leader.
+/// How long a new commit index may stay unwritten. Until a restarted server finds a leader, it can
+/// apply its log only up to the commit index on disk. It may need recent objects to find that
+/// leader, so the index on disk must not lag far behind.
 pub(crate) const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(100);
 
 /// The state of write-behind: the pending checkpoints, and the one that is being written.
@@ -72,8 +74,9 @@ struct Writing {
     /// The bytes of the whole checkpoint.
     bytes: usize,
     applied: Applied,
-    /// The earliest time of the next step. Without a pause between steps, unflushed steps would
-    /// pile up and delay the next commit. A flush therefore ends the pause.
+    /// The earliest time of the next step. The next commit has to flush all steps since the last
+    /// flush, so a pause between steps keeps them from piling up. After a flush no such steps are
+    /// left, and the pause ends early.
     next: Instant,
 }
 
@@ -250,7 +253,7 @@ impl Writer {
         let limit = ATOMIC_STEPS * self.behind.limits.step;
         let erased = |key| self.backend.erased_bytes(self.generation, key);
         let is_small = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
-        // The commit index is written before the objects that rely on it.
+        // Write the commit index first, so that the objects on disk are never ahead of it.
         self.write_committed()?;
         let redo = Redo {
             generation: self.generation,
@@ -258,7 +261,8 @@ impl Writer {
             skipped,
         };
         let redo_record = record::redo(&redo);
-        // One atomic write needs no redo record, so it also serves if that record is too long.
+        // A small checkpoint is written in one atomic write, which needs no redo record. A large
+        // one is written that way too if its redo record is too long to store.
         if is_small || redo_record.len() > MAX_REDO_RECORD {
             let ops = changed.into_iter();
             let ops = ops
@@ -360,6 +364,7 @@ mod tests {
         let removals = keys().map(|key| (key, None));
         writer.behind.add(removals, Vec::new(), Applied::default());
         writer.begin_checkpoint().unwrap();
+        // Erasing one object of 50 kB exceeds a step's bytes, so each step removes exactly one.
         for left in (0..=5).rev() {
             let found = writer.backend.objects_after(0, None, usize::MAX).unwrap();
             assert_eq!(found.len(), left);

@@ -32,6 +32,8 @@ use crate::store::config::StoreConfig;
 /// The number of log entries that are read at once.
 const READ_BATCH: u64 = 256;
 
+/// Reads and decrypts the applied record. If the record has an older encryption key, `old_records`
+/// notes that it must be encrypted again.
 pub(super) fn load_applied(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -62,18 +64,18 @@ pub(super) fn load_state(
     // The redo record is obsolete if its checkpoint was completed.
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
     // No object on disk may be newer than this position in the log.
-    let newest = match &redo {
+    let checkpoint_end = match &redo {
         Some(redo) => &redo.until,
         None => applied,
     };
     // The *level* is the version of the data formats. Refuse a level that this release does not
     // support.
-    level::check_supported(newest.level, config.supports)?;
+    level::check_supported(checkpoint_end.level, config.supports)?;
     let mut state = State::default();
     // A tool that reads a stopped server's data may not need every object's content. To save
     // memory, such objects are loaded as *stubs*, which keep only the key, revision and size.
     state.set_stubs(config.stubs.clone());
-    state.raise_level(newest.level);
+    state.raise_level(checkpoint_end.level);
     // One thread reads the records, and several decrypt and parse them. `old_records` notes whether
     // a record has an older encryption key, so that the key rotation can be resumed.
     let state = Mutex::new(state);
@@ -86,7 +88,9 @@ pub(super) fn load_state(
     process_in_parallel(scan, |batch| {
         let objects = batch
             .into_iter()
-            .map(|(key, encrypted)| decode_object(encryptor, key, encrypted, newest.revision))
+            .map(|(key, encrypted)| {
+                decode_object(encryptor, key, encrypted, checkpoint_end.revision)
+            })
             .collect::<io::Result<Vec<_>>>()?;
         let mut state = state.lock();
         for object in objects {
@@ -143,9 +147,10 @@ fn replay_log(
     redo: Redo,
 ) -> io::Result<Redone> {
     let end = redo.until.log_id.map_or(0, |id| id.index + 1);
-    // A log entry holds several *proposals*, each of which is one transaction. Some had no effect,
-    // because they were refused or deleted an absent key. The replay cannot work that out again
-    // from objects that may be newer than the entry, so the redo record lists what to skip.
+    // A log entry holds several *proposals*, each of which is one transaction. Some proposals were
+    // refused, and some changes deleted an absent key. Both depended on the objects at that time,
+    // but the objects on disk may already be newer. So the replay does not check again, and skips
+    // exactly what the redo record lists.
     let skipped: BTreeSet<Skipped> = redo.skipped.iter().copied().collect();
     // The keys of the objects that the replay changes.
     let mut touched = BTreeSet::new();
@@ -158,7 +163,8 @@ fn replay_log(
     while next < end {
         let first = next;
         for (index, encrypted) in backend.read_log(first, end.min(first + READ_BATCH))? {
-            // The log has a gap. The next round makes no progress, and reports it.
+            // The log lacks the entry `next`. The outer loop then reads again from `next`, gets no
+            // further, and returns the error below.
             if index != next {
                 break;
             }

@@ -1,8 +1,9 @@
-//! Caches the *forms* that are derived from the JSON of an entry (a stored object), within budgets
-//! for the whole process (ADR 86).
+//! Caches other *forms* of an entry (an object stored as JSON), within budgets for the whole
+//! process (ADR 86).
 //!
-//! The cache `DECODED` holds the decoded object and its outline (see [`Entry::outline`]). The cache
-//! `SERIALIZED` holds the object's bytes in a response format, such as protobuf.
+//! The cache `DECODED` holds two forms: the decoded object, and its *outline*, a copy with the
+//! status and little else. The cache `SERIALIZED` holds the object's bytes in a response format,
+//! such as protobuf.
 //!
 //! A form is stored in its entry, so a cache hit takes no global lock. A [`Cache`] only lists the
 //! entries that hold a form, and evicts the forms that are not read. If a caller still holds an
@@ -29,15 +30,15 @@ use super::{Entry, Held, Undecodable, meta_size};
 const MIN_DECODED: usize = 8 << 20;
 const MAX_DECODED: usize = 64 << 20;
 const MAX_SERIALIZED: usize = 512 << 20;
-/// A sweep evicts unread forms down to this many bytes.
+/// The periodic [`sweep`] evicts the forms that nobody reads, down to this many bytes.
 const IDLE_BYTES: usize = 2 << 20;
 /// Seconds between two sweeps.
 const SWEEP_DECODED_SECONDS: u64 = 10;
 const SWEEP_SERIALIZED_SECONDS: u64 = 60;
 /// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
-/// The smallest value of `Cache::clean_at`.
-const MIN_CLEAN_AT: usize = 1024;
+/// The smallest value of `Cache::forget_released_above`.
+const MIN_FORGET_RELEASED_ABOVE: usize = 1024;
 
 /// The estimated bytes of an outline's metadata, without its labels, owners and finalizers.
 const OUTLINE_METADATA: usize = 2 << 10;
@@ -66,7 +67,7 @@ enum Form {
 /// The value that an entry holds for one form.
 pub(super) struct Cached {
     form: Form,
-    /// Whether the form was read since an eviction last visited it.
+    /// Each read sets this mark. `Evict::Unread` spares a marked form, but clears the mark.
     was_read: bool,
     value: Value,
 }
@@ -192,7 +193,7 @@ struct Cache {
     /// The evicted forms that a caller still held at their eviction.
     still_held: Vec<StillHeld>,
     /// `forget_released` runs every second, and also when `still_held` grows beyond this length.
-    clean_at: usize,
+    forget_released_above: usize,
 }
 
 struct Queued {
@@ -211,7 +212,7 @@ struct StillHeld {
 /// The forms that an eviction may remove.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evict {
-    /// Only those that were not read since an eviction last visited them.
+    /// Only those without the mark `Cached::was_read`.
     Unread,
     Any,
 }
@@ -246,6 +247,7 @@ impl Cache {
             self.queue.rotate_right(1);
             return self.evict(limit, Evict::Any);
         }
+        // Evict unread forms first, and forms that were read only if that frees too little.
         let mut evicted = self.evict(limit, Evict::Unread);
         evicted.append(&mut self.evict(limit, Evict::Any));
         evicted
@@ -262,7 +264,7 @@ impl Cache {
     ) {
         let cost = bytes.len() + OVERHEAD;
         if self.bytes + cost <= max {
-            // `Held` counts the copy in the store's memory usage until its last reference is gone.
+            // `track` counts the copy in the store's memory usage until its last reference is gone.
             let copy = Held::track(Bytes::copy_from_slice(bytes));
             self.add(entry, Form::Serialized(serialization), Arc::new(copy), cost);
         }
@@ -318,12 +320,12 @@ impl Cache {
             forms.retain(|cached| !cached.value.is_released());
             forms.shrink_to_fit();
         }
-        self.clean_at = MIN_CLEAN_AT.max(2 * self.still_held.len());
-        self.still_held.shrink_to(self.clean_at);
+        self.forget_released_above = MIN_FORGET_RELEASED_ABOVE.max(2 * self.still_held.len());
+        self.still_held.shrink_to(self.forget_released_above);
     }
 
-    /// Evicts the forms that were not read since their last visit, down to `IDLE_BYTES`. The budget
-    /// then shrinks to the bytes that are left, but not below `MIN_DECODED`.
+    /// Evicts the forms without the mark `was_read`, down to `IDLE_BYTES`. The budget then shrinks
+    /// to the bytes that are left, but not below `MIN_DECODED`.
     fn sweep(&mut self) -> Vec<Cached> {
         let evicted = self.evict(IDLE_BYTES, Evict::Unread);
         self.grown = self.bytes.saturating_sub(MIN_DECODED);
@@ -358,7 +360,7 @@ impl Cache {
             }
             self.bytes -= cost;
         }
-        if self.still_held.len() > self.clean_at {
+        if self.still_held.len() > self.forget_released_above {
             self.forget_released();
         }
         evicted
@@ -497,8 +499,10 @@ mod tests {
                 .filter_map(|entry| entry.serialized(serialization))
                 .count()
         };
+        // Each form costs exactly 1 MiB, so six of the ten fit in the budget.
         assert_eq!(kept(Serialization::Protobuf), 6);
         assert_eq!(kept(Serialization::Json), 0);
+        // The first sweep clears the marks of the forms that were read, and the second evicts them.
         cache.sweep();
         cache.sweep();
         assert_eq!(kept(Serialization::Protobuf) * MIB, IDLE_BYTES);

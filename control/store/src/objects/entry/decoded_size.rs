@@ -52,14 +52,16 @@ fn quick_estimate(json: &[u8]) -> Option<usize> {
 }
 
 /// Whether a pod's volumes alone may exceed `SCAN_THRESHOLD`. Every JSON object after the key
-/// `volumes` is counted as a volume. `volumes` is the last field of a pod's spec, so only the
-/// objects in the pod's status are counted wrongly.
+/// `volumes` is counted as a volume. `volumes` is the last field of a pod's spec, so the count
+/// includes little else: the objects nested in the volumes, and those in the pod's status.
 fn has_many_volumes(json: &[u8]) -> bool {
     memchr::memmem::find(json, br#""volumes""#).is_some_and(|start| {
         memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_THRESHOLD
     })
 }
 
+/// Starts with the length of the JSON, and adds a fixed size for each list, object and comma
+/// outside of strings. The key before a list decides how much each object in that list adds.
 fn scan(json: &[u8]) -> usize {
     // The stack of enclosing lists and objects. A list's entry is the decoded size of one object in
     // that list. An object's entry is 0.
@@ -127,6 +129,7 @@ mod tests {
         let text = format!(r#""{}""#, r#"{\"a\":[1,2]},"#.repeat(50));
         // The map of a `Value` is a B-tree, each of whose nodes has space for eleven members.
         let map = 11 * (size_of::<String>() + size_of::<Value>());
+        // Columns: the key of a list, the JSON of one item, and the item's real decoded size.
         for (field, item, size) in [
             ("volumes", named, size_of::<Volume>()),
             ("initContainers", named, size_of::<Container>()),
@@ -138,6 +141,8 @@ mod tests {
             for count in [100, 1000, 10_000] {
                 let json = format!(r#"{{"{field}":[{}]}}"#, vec![item; count].join(","));
                 let (estimate, actual) = (decoded_size(json.as_bytes()), count * size);
+                // The estimate may be off by a factor of three. Below `SCAN_THRESHOLD` it may be
+                // higher still, because the quick estimate is rough.
                 let is_close = (actual / 3..SCAN_THRESHOLD.max(actual * 3)).contains(&estimate);
                 assert!(is_close, "{count} of {item}: {estimate} for {actual}");
             }

@@ -116,8 +116,9 @@ impl Slot {
     pub fn read(&self, objects: &Objects, revision: Revision) -> Value {
         self.idle_rounds.store(0, Ordering::Relaxed);
         if let Some(mut newest) = self.newest.try_lock_for(SHORT_WAIT) {
-            // Each change takes one revision. There are also no more changes than the two maps have
-            // objects.
+            // Estimate the size of the update without computing it. The number of changed objects
+            // is at most the number of objects in both maps, and at most the number of revisions
+            // between the maps.
             let objects_at_most = (objects.len() + newest.objects.len()) as u64;
             let changes_at_most = objects_at_most.min(revision.0.abs_diff(newest.revision.0));
             if changes_at_most <= SMALL_UPDATE || newest.objects.ptr_eq(objects) {

@@ -3,6 +3,9 @@
 //! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
 //! An *index* is a view that maps *terms* (strings such as `app=web`) to the objects that have
 //! them. An index is stored as a `Postings` value.
+//!
+//! An index is queried with *groups* of terms, and returns the objects that have a term of every
+//! group. The selector `app=web,tier in (a,b)` gives the groups `[app=web]` and `[tier=a, tier=b]`.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -18,8 +21,8 @@ use crate::objects::query::index::{Index, Postings, label_terms, required_terms}
 use crate::objects::query::view::{self, Id, Update, View};
 use crate::objects::state::single_kind;
 
-/// The term under which every orphan is indexed, besides its labels. A selector without `=` or `in`
-/// thereby has a term to look up.
+/// An extra term that every object without a controller has in the index of `select_orphans`. A
+/// selector without `=` or `in` gives no term, so this one is looked up to list all such objects.
 const ANY_ORPHAN: &str = "";
 
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
@@ -54,12 +57,14 @@ impl Snapshot {
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
         let groups = required_terms(selector);
+        // Each kind has its own label index, so only a range within one kind can use it.
         let kind = single_kind(range).filter(|_| !groups.is_empty());
         let indexed = kind.map(|kind| {
             let make_update = || index_update(|entry| label_terms(&entry.meta));
             let postings = self.derived::<Postings>(kind, Id::Labels, make_update);
             self.entries(postings.matching(range, groups))
         });
+        // Without an index, scan the range, unless the selector is the one that matches nothing.
         let needs_scan = indexed.is_none() && *selector != Selector::nothing();
         let scanned = needs_scan.then(|| self.list(range));
         // At most one of the two iterators exists. Chaining them gives both cases the same type.
@@ -135,8 +140,8 @@ impl Snapshot {
                     _ => return,
                 };
                 let namespace = entry.key.object().namespace;
-                let before = counts.get(&namespace).copied().unwrap_or(0);
-                match before.saturating_add_signed(step) {
+                let old_count = counts.get(&namespace).copied().unwrap_or(0);
+                match old_count.saturating_add_signed(step) {
                     0 => counts.remove(&namespace),
                     count => counts.insert(namespace, count),
                 };
@@ -188,8 +193,9 @@ impl Snapshot {
             return Arc::default();
         };
         let view_key = (Arc::from(kind), id);
-        // `self.views` caches the values for this snapshot. `self.state.views` is shared by all
-        // snapshots of the store.
+        // `self.views` has the values that this snapshot has already read. Otherwise the value
+        // comes from `self.state.views`, which all snapshots share, and which has one slot for each
+        // view. `read` brings the slot's value to this snapshot's revision.
         let known = self.views.lock().get(&view_key).cloned();
         let value = known.unwrap_or_else(|| {
             let slot = self.state.views.slot(&view_key, make_update);
@@ -208,8 +214,7 @@ impl Snapshot {
     }
 }
 
-/// A query consists of groups of terms, and matches the objects that have a term of every group.
-/// This query has one group with one term.
+/// The query for the objects that have `term`: one group with one term.
 fn query_for(term: &str) -> Vec<Vec<String>> {
     vec![vec![term.to_owned()]]
 }

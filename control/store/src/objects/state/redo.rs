@@ -46,7 +46,8 @@ impl State {
         is_skipped: impl Fn(u32) -> bool,
         touched: &mut BTreeSet<Key>,
     ) -> Result<(), NotDone> {
-        // As in `apply`, splices are computed from the state before the transaction.
+        // Compute all objects before changing any. A splice refers to the state before the
+        // transaction, as it did when `State::apply` first ran it.
         let objects = txn.changes.iter().map(|change| self.written_object(change));
         let objects = objects.collect::<Result<Vec<_>, _>>()?;
         let changes_with_objects = txn.changes.iter().zip(objects);
@@ -91,7 +92,8 @@ impl State {
                 .apply_splice(old, splice)
                 .map(Some)
                 .ok_or_else(|| NotDone::Differs(key.clone())),
-            // The object is older than this transaction, so it should have been the base version.
+            // The object was last written before this transaction, so the splice must have been
+            // made from it. But the splice names another base version, so the data is inconsistent.
             Some(old) if old.revision <= self.revision => Err(NotDone::Differs(key.clone())),
             // The interrupted checkpoint has written a newer version, or deleted the object.
             Some(_) | None => Ok(None),
@@ -155,7 +157,7 @@ mod tests {
         for name in ["a", "b", "c"] {
             state.apply(&put(name, "0"), &mut Vec::new()).unwrap();
         }
-        let begin = state.clone();
+        let checkpointed = state.clone();
         let mut log = Vec::new();
         // `a` is updated twice, `b` is deleted and recreated, and `c` is updated and deleted. `d`
         // is created, and `e` is created and deleted. Two steps have no effect: deleting the absent
@@ -191,21 +193,22 @@ mod tests {
         // Each bit of `mixture` says whether one object on disk is in its old or its new version.
         let all_new: u32 = (1 << names.len()) - 1;
         for mixture in 0..=all_new {
-            let mut found = State::default();
+            let mut recovered = State::default();
             for (bit, name) in names.iter().enumerate() {
                 let is_new = mixture & (1 << bit) != 0;
-                let from = if is_new { &state } else { &begin };
+                let from = if is_new { &state } else { &checkpointed };
                 if let Some(entry) = from.get(&key(name)) {
-                    found.load(entry.clone());
+                    recovered.load(entry.clone());
                 }
             }
-            found.set_revision(begin.revision());
+            recovered.set_revision(checkpointed.revision());
             let mut touched = BTreeSet::new();
             for (txn, had_effect) in &log {
-                found.redo(txn, |_| !had_effect, &mut touched).unwrap();
+                recovered.redo(txn, |_| !had_effect, &mut touched).unwrap();
             }
-            assert_eq!(found.digest(), state.digest(), "mixture {mixture:05b}");
-            assert_eq!(found.count(), state.count(), "mixture {mixture:05b}");
+            assert_eq!(recovered.digest(), state.digest(), "mixture {mixture:05b}");
+            assert_eq!(recovered.count(), state.count(), "mixture {mixture:05b}");
+            // In any other mixture, the replay must have changed at least one object.
             assert!(mixture == all_new || !touched.is_empty());
         }
     }

@@ -30,7 +30,7 @@ struct RawFields<'a> {
 }
 
 /// Returns the same result as the full parse, `Encoded::new(json)`. `json` is the next version of
-/// `old`. The result's `slot` is the byte range of the `resourceVersion`.
+/// `old`. The result's field `slot` is the byte range of the `resourceVersion`'s value in `json`.
 pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> {
     let Some((slot, node)) = with_same_metadata(&old.json, &json) else {
         return Encoded::new(json);

@@ -74,10 +74,10 @@ fn the_leader_parses_nothing_and_a_follower_reaches_the_same_state() {
     let mut follower = leader.clone();
     let new = pod("a", FIRST_GENERATION + 1, "Running");
     let txn = Txn::update(key("a"), old.revision, new.clone());
-    // A writer can supply the decoded object for the leader's cache. Any type will do, so this test
-    // supplies the new revision.
+    // A writer can supply the decoded object for the leader's cache. The cache accepts a value of
+    // any type, so the new revision stands in for a decoded pod.
     let txn = txn.with_decoded(|revision| Arc::new(revision));
-    // Encode the update as a delta.
+    // `splice` encodes the update as a delta from the stored pod.
     let txn = leader.splice(txn);
     assert!(matches!(txn.changes[0], Change::Splice { .. }));
 
@@ -144,8 +144,8 @@ fn a_reused_meta_equals_the_parsed_one() {
 #[test]
 fn the_decoded_object_of_each_transaction_in_a_batch_is_cached() {
     let create = |name: &'static str| {
-        // The second change makes a transaction's position in the batch differ from the position of
-        // its first change.
+        // Give each transaction two changes, so that the creates are changes 0, 2 and 4 of the
+        // batch. The test then fails if the store confuses a transaction's index with a change's.
         let check = Change::Check {
             key: key(&format!("{name}-absent")),
             expect: crate::Expect::Absent,

@@ -30,8 +30,9 @@ mod shrink;
 /// A log entry's index and its bytes.
 type Record = (u64, Vec<u8>);
 
-/// The bytes copied to sled for each byte written to the second half of the active journal. At this
-/// rate, all records of the other journal are copied before the active journal is full.
+/// The bytes copied to sled for each byte written to the second half of the active journal. Up to a
+/// whole journal must be copied while half a journal is written, so the ratio must be at least 2.
+/// Otherwise the commit that fills the active journal would have to wait for the rest of the copy.
 const COPY_RATIO: usize = 3;
 
 /// A record that is only in a journal.
@@ -51,14 +52,14 @@ pub struct Log {
     /// The records that are only in a journal, in order. Their indexes are higher than those of the
     /// records in sled.
     journal_only: VecDeque<JournalRecord>,
-    /// Whether the log has changes that are only in sled and are not synced yet. New records must
-    /// not become durable before those changes do.
+    /// Whether sled has an unsynced truncation, or unsynced records that no journal has. A crash
+    /// could then keep newer records and lose those changes, so no journal is written until a sync.
     sled_is_ahead: bool,
     /// The bytes that are due to be copied to sled, according to `COPY_RATIO`, and have not been
     /// copied yet.
     owed: usize,
-    /// Whether records were copied to sled or purged since sled's last sync. The journal that holds
-    /// those records must not be reused before the next sync.
+    /// Whether records were copied to sled or purged since sled's last sync. After a crash, those
+    /// records may be needed from their journal again, so the journals must not swap until a sync.
     reuse_needs_sync: bool,
     /// The bytes written to the journals since the last call of `take_written`.
     written: usize,
@@ -162,9 +163,7 @@ impl Log {
     }
 
     /// Returns how many bytes to copy to sled now, at most `most`, and subtracts them from the
-    /// bytes that are owed. Without early copies, the commit that fills the active journal would
-    /// have to wait until the whole other journal is copied. `most` keeps each copy short, because
-    /// the next commit waits for it.
+    /// bytes that are owed. `most` keeps each copy short, because the next commit waits for it.
     pub fn take_owed(&mut self, most: usize) -> usize {
         let taken = self.owed.min(most);
         self.owed -= taken;
@@ -228,7 +227,8 @@ impl Log {
     }
 
     fn truncate_sled(&mut self, from: u64) -> io::Result<()> {
-        // A record's first piece is removed first. The others are ignored without it.
+        // Remove the records from the newest down, each starting with its first piece. If this is
+        // interrupted, the record's remaining pieces are ignored.
         while let Some(key) = self.tree.last_key()? {
             let index = index_of(&key)?;
             if index < from {
@@ -424,6 +424,7 @@ mod tests {
                 Ok(())
             })
             .unwrap();
+        // The rest of record 1 is skipped, and the old pieces of record 3 do not join the new one.
         assert_eq!(found, [(2, 3 * PIECE_BYTES), (3, PIECE_BYTES + 1)]);
 
         backend.truncate(1).unwrap();

@@ -10,12 +10,13 @@
 //! each further piece:       the first piece's name, NUL, the piece's number
 //! ```
 //!
-//! The byte `FF` never occurs in UTF-8, and no piece's number begins with `FF`, so two objects
-//! never share a row.
+//! Without the `FF`, a key that contains NUL could look like a further piece of a shorter key. With
+//! it, the two differ, because no piece's number begins with `FF`. The `FF` is easy to remove
+//! again, because that byte never occurs in UTF-8.
 //!
 //! Releases up to 0.5.0 put even long keys into the row names, and did not escape NUL. Rewriting
 //! such an object in the current layout is a *migration*. In the old layout, a first row can look
-//! like a further piece, or sort between another object's pieces. The reader therefore finds pieces
+//! like a further piece, or sort between another object's pieces. Pieces are therefore found
 //! by the count in the first row, and never by their order.
 
 use std::collections::HashMap;
@@ -107,9 +108,9 @@ pub fn insert(batch: &mut Batch, first_name: &[u8], content: &[u8]) {
 /// Rewrites an object in the current layout, and returns its new number of rows. `old_name` is the
 /// name of its first row in the old layout.
 ///
-/// The old rows are removed one by one and not in a batch, because their names can add up to 500
-/// MiB. The first row is removed last, so that a scan still recognizes the remaining rows after an
-/// interruption.
+/// Each old row repeats the long key in its name, so one object's names can add up to 500 MiB. The
+/// old rows are therefore removed one by one and not in a batch. The first row is removed last, so
+/// that a scan still recognizes the remaining rows after an interruption.
 pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_name: &IVec) -> io::Result<u32> {
     let missing = || damaged("an object's first chunk is missing".into());
     let old_value = tree.get(old_name)?.ok_or_else(missing)?;
@@ -137,7 +138,8 @@ pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_name: &IVec) -> io::Result<
 /// start `after` a key only in a tree whose objects need no migration.
 pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result<Object>> {
     let start = match after {
-        // Starting at this name skips all pieces of `key`, but no row of a later object.
+        // The further pieces of `key` add NUL and a byte below `FF` to its first row's name. So
+        // NUL, `FF` sorts after all of them, and not after any row of a later object.
         Some(key) => [&first_row(key)[..], &[0, ESCAPE]].concat(),
         None => vec![SHORT],
     };

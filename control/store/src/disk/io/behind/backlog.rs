@@ -3,9 +3,9 @@
 //!
 //! A *checkpoint* collects the newest version of each object that changes within
 //! [`WriteBehind::span`]. The checkpoint is written once its last change is
-//! [`WriteBehind::lag`] old. At startup, the store replays the log from the last written
-//! checkpoint, and so rebuilds at least `lag` of watch history. Under heavy writes the oldest
-//! checkpoint is written early, and the history after a restart is shorter.
+//! [`WriteBehind::lag`] old. This delay lets watches resume after a restart: the store replays the
+//! log from the last written checkpoint, and the replay recreates the watch events of at least the
+//! last `lag`. Under heavy writes the oldest checkpoint is written early, so fewer events return.
 //!
 //! ```text
 //!  0 s   the first change opens a checkpoint
@@ -35,9 +35,10 @@ const QUIET_CHANGES: usize = 64;
 /// Beyond the limit, the checkpoint takes no more changes. Crash recovery needs the list of skipped
 /// changes, and that list must fit into one small record.
 const MAX_SKIPPED: usize = 1024;
-/// A replay rebuilds every version of an object, however small the log entries are. The bytes of
-/// those versions are limited to this many times [`WriteBehind::bytes`], which bounds the startup
-/// time.
+/// An object that changes often takes little space in a checkpoint, and its log entries may be
+/// small too. But a replay rebuilds each of its versions in full, which slows the startup. So the
+/// oldest checkpoint is due at once when all versions exceed this many times
+/// [`WriteBehind::bytes`].
 const REPLAY_FACTOR: usize = 8;
 /// The bytes that each change counts for, in addition to its object's JSON.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
@@ -150,6 +151,7 @@ impl Backlog {
         if replay_bytes > REPLAY_FACTOR * limits.bytes {
             return Some(Duration::ZERO);
         }
+        // The checkpoint must be closed, and its last change must be `lag` old.
         let due = oldest
             .closes_at(limits)
             .max(oldest.last_change + limits.lag);

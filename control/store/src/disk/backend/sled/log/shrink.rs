@@ -31,9 +31,10 @@ pub enum Shrink {
 }
 
 impl Log {
-    /// Returns the next step that frees at least `slack` bytes, at once or through a later step.
-    /// `may_grow` says whether the disk has space for sled or the other journal to grow before
-    /// those bytes are freed. The first of these steps that applies is chosen:
+    /// Returns the next step of shrinking. Waste of up to `slack` bytes is left alone. `Trim` frees
+    /// space at once, while `Drain` and `Switch` only prepare a later `Trim`, and need extra space
+    /// until then. `may_grow` says whether the disk has that space. A journal is *needed* while it
+    /// has records that sled lacks. The first of these steps that applies is chosen:
     ///
     /// 1. `Drain`, if only a small part of the other journal is still needed.
     /// 2. `Trim` of the other journal, if none of its records is needed.
@@ -55,6 +56,7 @@ impl Log {
                 return Some(Shrink::Drain);
             }
         } else {
+            // No byte of the other journal has to stay.
             let used = 0;
             if let Some(trim) = self.next_trim(other, used, slack) {
                 return Some(trim);
@@ -72,6 +74,7 @@ impl Log {
     fn next_trim(&self, journal: usize, used: usize, slack: usize) -> Option<Shrink> {
         let old_length = self.journals[journal].length();
         let unused = old_length - used;
+        // Cut off one step of a long unused end, or all of it if less than two steps remain.
         let length = if unused >= 2 * TRIM_STEP_BYTES {
             old_length - TRIM_STEP_BYTES
         } else {
@@ -80,7 +83,8 @@ impl Log {
         (unused > slack).then_some(Shrink::Trim { journal, length })
     }
 
-    /// Performs one step, which copies at most about `limit` bytes to sled. The caller has synced sled.
+    /// Performs one step, which copies at most about `limit` bytes to sled. The caller has synced
+    /// sled.
     pub fn shrink(&mut self, shrink: Shrink, limit: usize, disk: &mut Disk) -> io::Result<()> {
         match shrink {
             Shrink::Trim { journal, length } => {

@@ -87,7 +87,8 @@ fn load(backend: &mut SledBackend) -> io::Result<Objects> {
 fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
     let mut expected = Objects::from([
         object("a", 3),
-        // This object's pieces sort both before and between those of `a`.
+        // This object's rows sort both before and between those of `a`. From piece 256 on, the
+        // index is large enough to sort after the second piece of `a`.
         object("a\0", 258),
         object("a\0\0", 1),
         // These sort between the pieces of `a`, and directly after them.
@@ -172,13 +173,14 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
     expected.insert(changed.0, vec![7]);
     assert!(load(&mut backend).unwrap() == expected);
     // A rotation of the encryption key reads the objects with `objects_after`, which migrates them.
+    // The three remaining objects then have short row keys, because their long keys are hashed.
     let all = backend.objects_after(GENERATION, None, usize::MAX).unwrap();
     assert!(all.len() == 3 && Objects::from_iter(all) == expected);
     assert!(longest_row_key(&backend) < 100);
 
     let removals = expected.into_keys().map(|key| (key, None)).collect();
     backend.write_objects(GENERATION, removals, None).unwrap();
-    // Only the row `a` is left, which records the last applied log entry.
+    // The only row left has the key `a`. It is no object, but records the last applied log entry.
     assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
 }
 
@@ -222,7 +224,7 @@ fn an_interrupted_migration_is_completed() {
             backend.write_objects(GENERATION, ops, None).unwrap();
             let migrated = read_rows(&backend);
             // Imitate a crash after the new rows were written and some old rows were deleted.
-            // The first old row is deleted last.
+            // The first old row is deleted last, so it is always among the rows that are put back.
             let tree = &mut backend.states.get_mut(&GENERATION).unwrap().tree;
             for (row, value) in old[..1].iter().chain(&old[1 + deleted_rows..]) {
                 tree.insert(row, value.clone()).unwrap();
