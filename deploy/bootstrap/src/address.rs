@@ -64,7 +64,7 @@ fn source_address(target: SocketAddr) -> anyhow::Result<IpAddr> {
 }
 
 /// The first address of the interface, in the preferred IP family if the interface has such an
-/// address. Stable addresses come before transient ones.
+/// address. Permanent addresses come before transient ones, such as IPv6 privacy addresses.
 pub async fn of_interface(name: &str, prefers_ipv6: bool) -> anyhow::Result<IpAddr> {
     let all = Links::open()?.interfaces().await?;
     let interface = all.iter().find(|link| link.name == name).with_context(|| {
@@ -111,6 +111,7 @@ pub async fn stable_address(address: IpAddr, same_family: bool) -> Option<IpAddr
     };
     let stable = link.addresses.into_iter();
     let candidates: Vec<IpAddr> = stable.filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
+    // Keep `address` if it is stable. Otherwise take the first IPv4 or the lowest IPv6 address.
     if candidates.contains(&address) {
         Some(address)
     } else if wants_ipv4 {
@@ -120,8 +121,8 @@ pub async fn stable_address(address: IpAddr, same_family: bool) -> Option<IpAddr
     }
 }
 
-/// Waits until the machine's address changes, and returns the new one. `first` is the address that
-/// the daemon started with. The address changes in two cases:
+/// Waits until the machine's address changes, and returns the new one. `current` is the address in
+/// use, and `first` is the one from before any change. The address changes in two cases:
 ///
 /// - `current` was removed from the machine, and another address is detected.
 /// - The machine had fallen back to another address, and `first` is detected again.
@@ -146,6 +147,7 @@ pub async fn wait_for_address_change(
             };
             // A failed detection is not a change.
             let new = detected.unwrap_or(current);
+            // If `current` is gone, any other address will do. Otherwise only `first` is better.
             let has_changed = if is_current_gone {
                 new != current
             } else {
@@ -288,7 +290,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_server_restarts_after_an_address_change_unless_it_is_terminated() {
         let after = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
-        // The address changes at second 10, and the server has stopped at second 15.
+        // The address changes at second 10, and the server has stopped at second 15. A signal
+        // before then cancels the restart.
         for (signal_second, restarts) in [(5, false), (12, false), (60, true)] {
             let shutdown = CancellationToken::new();
             let server = Box::pin(async {

@@ -14,7 +14,7 @@ use kube::api::{Patch, PatchParams};
 
 const LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The first retry delay. It doubles up to `PERIOD`.
-const RETRY: Duration = Duration::from_millis(100);
+const FIRST_RETRY: Duration = Duration::from_millis(100);
 /// How often the label is checked, because the Node may be deleted and registered again.
 const PERIOD: Duration = Duration::from_secs(30);
 
@@ -23,26 +23,27 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// Node of that name may belong to another machine.
 pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
     while !identity.exists() {
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(FIRST_RETRY).await;
     }
-    let mut backoff = Backoff::new(RETRY, PERIOD);
-    let mut retry = backoff.next_delay();
+    let mut backoff = Backoff::new(FIRST_RETRY, PERIOD);
+    let mut pause = backoff.next_delay();
     loop {
         // The supervisor reports a stall if this guard is held for longer than its limit.
         let busy = caravel_supervisor::busy_for(PERIOD * 2);
         let labelled = tokio::time::timeout(PERIOD, label(kubeconfig, server, node)).await;
         drop(busy);
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(()) => retry = PERIOD,
-            // Failures are expected during start-up, so warn only after a success or once the
-            // back-off has reached its maximum.
-            Err(error) if retry == PERIOD => {
+            Ok(()) => pause = PERIOD,
+            // Failures are expected during start-up. Start-up counts as over once the pause is
+            // `PERIOD`, which is after a success or when the back-off has reached its maximum.
+            Err(error) if pause == PERIOD => {
                 tracing::warn!("the label {LABEL} is not set: {}", describe(&error))
             }
             Err(_) => {}
         }
-        tokio::time::sleep(retry).await;
-        retry = retry.max(backoff.next_delay());
+        tokio::time::sleep(pause).await;
+        // The pause never shrinks, so it stays at `PERIOD` after the first success.
+        pause = pause.max(backoff.next_delay());
     }
 }
 

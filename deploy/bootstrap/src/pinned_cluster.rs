@@ -54,8 +54,9 @@ impl PinnedCluster {
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Report {
-    /// The cluster that the load balancer accepts. It is reported only while it differs from
-    /// `cluster.json`, so that a deleted file is not recreated with its old content.
+    /// The cluster that the load balancer accepts, or `None` if `cluster.json` already has it. The
+    /// administrator may delete that file to make the node forget the cluster. If every report
+    /// named the cluster, a report still in transit would make the daemon write the file again.
     own: Option<PinnedCluster>,
     /// The addresses of the servers that the load balancer refuses for their older generation.
     refused: Vec<String>,
@@ -101,27 +102,29 @@ pub async fn report(
         // The file is read only once in each iteration. If it were deleted between two reads, the
         // old cluster would be reported as a change, and the daemon would write the file again.
         let file_content: Option<PinnedCluster> = read_json(cluster_file);
-        let stored = file_content
+        let trusted_in_file = file_content
             .as_ref()
             .and_then(|pinned| pinned.cluster_if_trusted(&certificate::hashes(&ca_pem)));
-        let is_deleted = was_stored && stored.is_none();
-        was_stored = stored.is_some();
-        // The file overrides the fence if the administrator has deleted it, or if it is newer.
-        if is_deleted || is_newer(stored.as_ref(), fence.borrow().own.as_ref()) {
-            fence.send_modify(|fence| fence.own = stored);
+        let is_deleted = was_stored && trusted_in_file.is_none();
+        was_stored = trusted_in_file.is_some();
+        // If the administrator has deleted the file, the fence forgets its cluster. If the file has
+        // a newer generation, the fence adopts that.
+        if is_deleted || is_newer(trusted_in_file.as_ref(), fence.borrow().own.as_ref()) {
+            fence.send_modify(|fence| fence.own = trusted_in_file);
         }
 
         let current_fence = fence.borrow().clone();
-        let accepted = PinnedCluster::of_fence(&current_fence, &ca_pem);
+        let in_fence = PinnedCluster::of_fence(&current_fence, &ca_pem);
         let new_report = Report {
-            own: if accepted == file_content {
+            own: if in_fence == file_content {
                 None
             } else {
-                accepted
+                in_fence
             },
             refused: current_fence.refused(),
         };
-        // An empty report is written only once in a row, to clear the daemon's warning.
+        // An empty report clears the daemon's warning about refused servers. One such report is
+        // enough, so it is not repeated.
         let is_empty = new_report == Report::default();
         let must_write = !is_empty || !has_reported_empty;
         has_reported_empty = is_empty;

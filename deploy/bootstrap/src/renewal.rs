@@ -43,9 +43,9 @@ const ROTATION_DELAY: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 /// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between requests for the services' credentials. New credentials cause the DNS
-/// server and the proxy to be replaced. The interval gives the processes of an earlier replacement
-/// enough time to drain.
+/// The wait before each request for the services' credentials. With new credentials, the node
+/// starts a new DNS server and a new proxy. It may have just replaced those processes, so it first
+/// gives the old ones enough time to drain.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -115,9 +115,10 @@ impl Renewal<'_> {
         }
     }
 
-    /// Requests the services' credentials from every server, and stores them only if every server
-    /// that responds signs them. A server of an earlier release does not sign them, and would not
-    /// let a proxy with such a credential read the Ingresses' TLS certificates.
+    /// Requests and stores the services' credentials, unless a server of an earlier release still
+    /// runs. Such a server would not let a proxy with these credentials read the Ingresses' TLS
+    /// certificates. It does not sign the credentials either, so the node asks every server, and
+    /// returns `None` if any response lacks them.
     async fn obtain_service_credentials(&self, old: &Identity) -> Option<Identity> {
         let with_services = true;
         let requests = self.known_servers(old).into_iter().map(|server| {
@@ -174,8 +175,8 @@ impl Renewal<'_> {
             () = Box::pin(token_key_rotated) => old.clone(),
             new = Box::pin(self.renew_on_ca_change(old, ca_outdated)) => new,
             new = Box::pin(self.renew_on_settings_change(old, client.clone())) => new,
-            // If another machine had one of the node's addresses, the certificate has a placeholder
-            // instead. This branch renews once that address has become free.
+            // If another machine had one of the node's addresses, the server has put an unroutable
+            // placeholder address in the certificate. Renew once the real address is free.
             new = Box::pin(self.replace_placeholder(old)) => new,
             new = Box::pin(self.renew_when_due(old, &client, url)) => new,
         }
@@ -241,7 +242,7 @@ impl Renewal<'_> {
                 .map(|address| address.to_string())
                 .collect(),
             address_is_local: crate::address::is_local(self.address).await,
-            // Request certificates that are valid from 1970.
+            // Request certificates that are valid from 1970, so a slow clock accepts them too.
             backdate: true,
             boot_id: boot_id(),
             ..SignNodeRequest::default()
@@ -253,7 +254,8 @@ impl Renewal<'_> {
         };
         let target = JoinTarget {
             servers,
-            // The fence makes the node refuse servers from before a restore or reset.
+            // The fence identifies the cluster that the node belongs to. With it, the node refuses
+            // a server that still runs the cluster from before a restore or reset.
             fence: pinned_cluster::fence(self.dir, &certificate::hashes(&old.ca)),
             ..JoinTarget::default()
         };
@@ -292,7 +294,8 @@ async fn renew_with_certificate(
     request: &SignNodeRequest,
 ) -> Option<Result<SignNodeResponse, JoinError>> {
     let mut response = None;
-    // During a rotation, a server may have the old or the new CA.
+    // During a rotation, a server may have the old or the new CA. `WrongCluster` means that the
+    // server does not have this CA, so the next one is tried.
     for ca_hash in certificate::hashes(&old.ca) {
         let target = JoinTarget {
             ca_hash,

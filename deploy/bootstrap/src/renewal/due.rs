@@ -39,7 +39,8 @@ impl Renewal<'_> {
     }
 
     /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
-    /// old identity. The daemon then restarts the node agent, which renews the pods' tokens.
+    /// old identity instead. Either return makes the daemon restart the node agent. That renews the
+    /// pods' tokens, which the jump may have made invalid.
     ///
     /// Each iteration has these steps:
     ///
@@ -57,6 +58,7 @@ impl Renewal<'_> {
         let mut logged_at: Option<Instant> = None;
         let mut last_response = Instant::now();
         loop {
+            // The sleep below compares the clock with this reading, and ends early after a jump.
             let began = Reading::new(caravel_host::clock::machine());
             let clock_query = Sample::take(client).await;
             // An outage is reported only once no server has responded for `PERIOD`.
@@ -166,7 +168,8 @@ fn machine_uid(identity: &Identity) -> Option<String> {
     Some(certificate_user(chain.first()?).ok()?.uid)
 }
 
-/// Whether the certificate `new` expires much later than `old`, or becomes valid earlier.
+/// Whether the certificate `new` expires much later than `old`, or becomes valid earlier. An
+/// earlier start helps if `old` was issued by a clock that ran ahead, and so is not valid yet.
 fn outlasts(new: &str, old: &str) -> bool {
     match (Validity::of_pem(new), Validity::of_pem(old)) {
         (Some(new), Some(old)) => {

@@ -7,14 +7,16 @@ use rustls::CertificateError::{
 
 /// The error of a node's first attempt to renew its certificate. The node first authenticates with
 /// its current certificate and, if that is refused, with its join token. If both attempts fail,
-/// this value is attached to the second error as context, so the second message follows "with its
-/// token".
+/// this value is attached to the second error as context. The whole message then reads
+/// "FIRST ERROR; with its token: SECOND ERROR".
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; with its token")]
 pub(super) struct FirstAttempt(pub JoinError);
 
 /// Returns the remedy for a rejected server certificate, or `None` if `error` has another cause.
 pub(super) fn tls_remedy(error: &anyhow::Error) -> Option<&'static str> {
+    // The TLS error can be in three places: in the `JoinError` of the first attempt, in that of the
+    // last attempt, or among the sources of another error, such as that of an API request.
     let first = error.downcast_ref::<FirstAttempt>();
     let attempts = [first.map(|first| &first.0), error.downcast_ref()];
     let causes = attempts.into_iter().filter_map(|attempt| match attempt? {

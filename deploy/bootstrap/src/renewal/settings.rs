@@ -30,8 +30,8 @@ use std::time::Duration;
 
 const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
-/// The two annotations of the ServiceCIDR. One that is missing, or has not been read yet, has the
-/// node's own value, and so counts as unchanged.
+/// The values of `NODE_SETTINGS` and `NODE_NETWORK`. Below, `published` has the values on the
+/// ServiceCIDR, and `own` has the node's copy in the same format.
 #[derive(PartialEq)]
 struct Annotations {
     settings: String,
@@ -47,6 +47,7 @@ impl Annotations {
         }
     }
 
+    /// A missing annotation must not cause a renewal, so its value is taken from `own`.
     fn of_service_cidr(object: &ServiceCIDR, own: &Self) -> Self {
         let annotations = object.annotations();
         Self {
@@ -61,7 +62,8 @@ impl Annotations {
         }
     }
 
-    /// A difference in an IP family that the node does not use needs no renewal.
+    /// Whether these published values differ from `own`, apart from IP families that `node` does
+    /// not use.
     fn require_renewal(&self, own: &Self, node: Option<&Node>) -> bool {
         self.network != own.network
             || without_unused_families(&self.settings, node.and_then(pod_ranges)) != own.settings
@@ -81,6 +83,7 @@ impl Renewal<'_> {
         let nodes = Api::<Node>::all(client.clone());
         let events = Api::<ServiceCIDR>::all(client).watcher(selection);
         let mut objects = events.default_backoff().applied_objects().boxed();
+        // Until the ServiceCIDR has been read, assume that nothing has changed.
         let mut published = Annotations::of_identity(old);
         // The first delay differs between nodes, so that they do not all renew at once.
         let mut backoff = Backoff::new(jittered_delay(old), LONGEST_WAIT);
@@ -151,8 +154,9 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
         new.cluster_cidr = cluster.cluster_cidr;
         new.service_cidr = cluster.service_cidr;
         new.dns_ip = cluster.dns_ip;
-        // The default domain may only mean that the cluster has stored no domain, as after the
-        // restore of an older release's snapshot. So the default never replaces the node's own.
+        // A server also sends `cluster.local` if the cluster has no stored domain, as after the
+        // restore of an older release's snapshot. The node would then lose its correct domain, so
+        // it ignores that value.
         if cluster.domain != "cluster.local" {
             new.domain = cluster.domain;
         }
