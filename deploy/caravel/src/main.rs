@@ -44,8 +44,8 @@ fn main() -> ExitCode {
         return code;
     }
     caravel_upgrade::supervisor::restore_process_name();
-    // During an upgrade, the old binary re-executes itself with an order to supervise the new
-    // binary, and to roll back if the new binary fails.
+    // During an upgrade, the old binary re-executes itself as a supervisor, which runs the new
+    // binary and rolls back if that fails. `Order::received` is `Some` only in that supervisor.
     if let Some(order) = caravel_upgrade::supervisor::Order::received() {
         let supervised = order.supervise().context("roll back to the old binary");
         return supervised.unwrap_or_else(|error| fail(&error));
@@ -178,7 +178,8 @@ fn parse_command_line(
             }
         }
     };
-    // A key that turns a setting off produces no flag, so clap has not seen it.
+    // A key such as `disable-kube-proxy: false` produces no flag, so clap has not seen it. Mark the
+    // setting as given, or this machine would inherit the cluster's value.
     cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut cli.command, &merged.settings);
     // As in k3s, a server can join a cluster with the key `server`.
     config_file::hazards::join_by_server_key(&mut cli.command, &merged);
@@ -190,7 +191,8 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
     let runtime = workers::runtime(&cli).context("start the runtime")?;
     let is_server = matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_));
     let work = Box::pin(async {
-        // A server or node daemon has an installer, which receives new binaries for upgrades.
+        // In a server or node daemon, `installer` receives new binaries for upgrades. It is
+        // unrelated to `caravel install`, to which `start_report` reports.
         let installer = daemons::upgrade::start(&cli.command)?;
         let state = caravel_agent::DaemonState::default();
         let command = Box::pin(run(cli.command, &cli.config, state.clone()));

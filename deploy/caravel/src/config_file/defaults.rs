@@ -113,8 +113,8 @@ impl Defaults<'_> {
     /// 2. `default`, the default of `--kubeconfig`.
     /// 3. The admin kubeconfig at the path that the configuration file implies. With an explicit
     ///    `--config`, it comes before `default`.
-    /// 4. `~/.kube/config`, unless the user can read a server's datastore. Root on a server must
-    ///    not silently reach another cluster.
+    /// 4. `~/.kube/config`, unless the user can read a server's datastore. Such a user is root on a
+    ///    server and means that server's cluster, but `~/.kube/config` may name another cluster.
     ///
     /// If there is none, it returns the admin kubeconfig's path, so that the error names that file.
     fn choose_kubeconfig(&self, default: PathBuf) -> PathBuf {

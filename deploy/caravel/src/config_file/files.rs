@@ -37,6 +37,8 @@ pub(super) fn load(
     if !is_skipped {
         merge_file(&mut settings, path, main_text)?;
     }
+    // A machine that was installed with release 0.5.0 or earlier ignores drop-ins, unless the main
+    // file sets `read-k3s-sources`. The call removes that key from `settings`.
     if !upgraded::reads_k3s_sources(&mut settings, flag_value) {
         let ignored = Some(drop_ins.unwrap_or_default());
         return Ok(Files { settings, ignored });
@@ -84,8 +86,9 @@ fn merge_file(
         Ok(Err(source)) => return Err(FileError::Yaml { path, source }),
         Err(source) => return Err(FileError::Read { path, source }),
     };
-    // This file's keys replace those of earlier files. A key that is repeated within this file is
-    // kept twice, and is later reported as a duplicate.
+    // This file's keys replace those of earlier files. `KEY+` removes nothing, because no stored
+    // key ends in `+`. A key that is repeated within this file is kept twice, and is later reported
+    // as a duplicate.
     settings.retain(|earlier| entries.iter().all(|entry| entry.key != earlier.key));
     for entry in entries {
         let place = format!("{path}:{}", entry.line);
@@ -120,8 +123,8 @@ mod tests {
         }
         let path = etc.path().join("c.yaml").display().to_string();
         let values = |read: Reader<'_>| {
-            // The flags name Caravel's directories. If these do not exist, the machine counts as
-            // new, and reads drop-ins.
+            // `load` looks in Caravel's directories for an old installation, which would ignore
+            // drop-ins. Point every directory flag at a missing path, so that it finds none.
             let flag_value = |_flag: &str| Some("/nonexistent".to_owned());
             let files = load(Some(path.clone()), read, &flag_value);
             let settings = files.unwrap().settings.into_iter();

@@ -43,7 +43,9 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     if !names_only_other_machines(server, args) {
         return;
     }
-    // A founder has created or restored its cluster. Any other member has joined one.
+    // A founder, which is a server that has created or restored its cluster, never joins. Any other
+    // server that has been a member has joined before, so it joins again. For a new server, the
+    // table above decides.
     if !is_founder(&args.server_data_dir, &args.etc_dir)
         && (has_been_member(args) || means_to_join(args))
     {
@@ -59,12 +61,13 @@ fn means_to_join(args: &ServerArgs) -> bool {
         return false;
     }
     match read_token(args) {
-        // With `cluster-init` also set, k3s still joins, whereas release 0.5.0 created a cluster.
-        // That release supported only `K10` tokens. So with a `K10` token the server still creates
-        // a cluster, and with a chosen secret it joins, as in k3s.
+        // A server with a token joins. If `cluster-init` is set too, k3s still joins, but Caravel
+        // 0.5.0 created a cluster. A file with a `K10` token may have been written for 0.5.0, so it
+        // still creates a cluster. 0.5.0 supported no chosen secrets, so those follow k3s.
         Some(token) => !args.cluster_init || !is_issued_by_cluster(&token),
-        // There is no token. A token file that cannot be read may be written later. If it is meant
-        // for this server, the server counts as joining, and fails to start until the file exists.
+        // There is no token yet, but a missing token file may be written later. So the server
+        // counts as joining, and fails to start until the file exists. That does not apply if the
+        // file is the one that this server writes itself, or if `cluster-init` is set.
         None => !args.cluster_init && args.join_token_file.is_some() && !token_file_is_own(args),
     }
 }
@@ -84,6 +87,7 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
     // file.
     let has_url = !args.join.is_empty() || file.get("server").is_some();
     let means_to_create = args.cluster_init || args.server_token.is_some();
+    // The token is a mistake only at a first start that neither joins nor asks for a new cluster.
     if has_url || has_started_before(args) || means_to_create {
         return Ok(());
     }

@@ -93,7 +93,7 @@ fn remove_absent_components(value: &mut Value) -> Vec<Outcome> {
     let mut remaining = Vec::new();
     let mut outcomes = Vec::new();
     for component in list.split(',') {
-        // This is empty unless Caravel lacks the component.
+        // `harmless` has a notice if only k3s has the component, and is empty otherwise.
         let harmless = sources::unneeded(component);
         if harmless.is_empty() {
             remaining.push(component);

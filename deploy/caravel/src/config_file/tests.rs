@@ -65,17 +65,20 @@ fn the_file_supplies_the_settings_that_no_flag_or_variable_sets() {
             "server --https-listen-port=1",
         ),
         ("server", "node-ip: 10.0.0.1", "server"),
+        // `flannel-iface` is another name for `node-interface`.
         ("node", "flannel-iface: eth1", "node --flannel-iface=eth1"),
         (
             "node --node-interface=eth2",
             "flannel-iface: eth1",
             "node --node-interface=eth2",
         ),
+        // `no` and `0123` stay text, but a switch reads `yes` and `off` as booleans.
         (
             "server",
             "\u{feff}name: no\r\ntoken: 0123\r\nlog-json: yes\r\ncluster-init: off\r\n",
             "server --name=no --token=0123 --log-json",
         ),
+        // A flag with a value overrides the keys that conflict with it.
         (
             "server --join=https://a:1 --token=t",
             "token-file: /t\ncluster-init: true",
@@ -86,6 +89,7 @@ fn the_file_supplies_the_settings_that_no_flag_or_variable_sets() {
             "token: t",
             "server --token-file=/t",
         ),
+        // A switch overrides no other key, so this conflict remains for the parser to report.
         (
             "server --cluster-init",
             "join: [https://a:1]",
@@ -276,6 +280,8 @@ fn k3s_join_keys_create_no_second_cluster() {
         ("server", "server: https://127.0.0.1:6443\ntoken: t", Startup::DoesNotJoin),
         ("server", own_token_file, Startup::DoesNotJoin),
         ("up", token_file_not_yet_written, Startup::JoinsAsServer),
+        // With `cluster-init`, a server joins only if it has a made-up secret, as in k3s. With a
+        // missing token or a `K10` token it creates a cluster, as release 0.5.0 did.
         ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Startup::DoesNotJoin),
         ("server", &format!("{join_keys}\ncluster-init: true"), Startup::JoinsAsServer),
         ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Startup::DoesNotJoin),
@@ -324,8 +330,10 @@ fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
 fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
     let up_to_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment.json");
     let after_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-    // `enrollment` is the membership record that a server writes at its first start. Releases up to
-    // 0.5.0 ignored the key `server` even then. With `None`, the server has never started.
+    // `enrollment` is the membership record that a server writes at its first start. A server
+    // without one is about to create a cluster despite the key `server`, which is reported.
+    // Releases up to 0.5.0 ignored the key, so their servers may have created a cluster by mistake,
+    // unless `cluster-init` is set. With a later release, the key is taken as added afterwards.
     for (enrollment, extra_line, is_reported) in [
         (None, "", true),
         (None, "cluster-init: true", true),

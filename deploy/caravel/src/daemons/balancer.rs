@@ -37,8 +37,8 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let cluster_id_file = args.servers.with_file_name(pinned_cluster::FILE);
     // The file in which this process reports its cluster ID and refused servers to the daemon.
     let status_file = OwnFiles(&args.kubeconfig).status();
-    // The fence holds the ID of the node's own cluster. The load balancer uses it to refuse servers
-    // from before a restore or reset.
+    // A restore or reset replaces the cluster, but servers of the old cluster may still be running.
+    // `fence` holds the ID of the node's own cluster, so that the load balancer can refuse them.
     let fence = watch::Sender::new(Fence::default());
     let cluster_id = pinned_cluster::load(&cluster_id_file, &ca.borrow());
     fence.send_modify(|fence| fence.own = cluster_id);
@@ -68,7 +68,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     tokio::select! {
         () = serve => {}
         () = drain_timeout => {}
-        // The remaining branches keep the files and the values in step.
+        // These branches never finish. They write the status file, and reread the servers and CA.
         () = pinned_cluster::report(&fence, &cluster_id_file, &status_file, ca.subscribe()) => {}
         () = poll_into(|| servers::read(&args.servers), &server_list, SERVERS_PERIOD) => {}
         () = poll_into(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}

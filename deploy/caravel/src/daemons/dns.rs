@@ -54,6 +54,7 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
     let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
     let config = Kubeconfig::parse(&text)?.config();
+    // `OwnFiles` derives the paths of `dns.old` and `dns.status` from the path of the kubeconfig.
     let predecessor = OwnFiles(&args.kubeconfig).predecessor();
     let dns = DnsConfig {
         listen: args.listen.clone(),
@@ -86,7 +87,8 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
         status.changed().await?;
         let current = status.borrow_and_update().clone();
         let predecessor = OwnFiles(&args.kubeconfig).predecessor();
-        // Write the file only while this process listens, and has not become a predecessor itself.
+        // The daemon takes the file as proof that this process listens. And once a successor has
+        // started, this process must not overwrite the successor's status.
         let is_predecessor = predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid);
         if !current.is_listening || is_predecessor {
             continue;
@@ -204,8 +206,9 @@ pub fn component(config: &NodeConfig, client: Config, memory_limit: u64) -> Comp
     })
 }
 
-/// Runs the node daemon's side of the replacement. It asks for firewall rules through `dns_ports`,
-/// and learns from `translated_to` which ports the applied rules route to. `Resident::run` stops
+/// Runs the node daemon's side of the replacement. `residents` has two channels to the task that
+/// writes the firewall rules. This function sends the ports to route to on `dns_ports`, and that
+/// task reports on `translated_to` which ports the applied rules route to. `Resident::run` stops
 /// the predecessor once `has_taken_over` returns true.
 async fn supervise(
     resident: Arc<Resident>,

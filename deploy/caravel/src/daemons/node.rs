@@ -8,7 +8,7 @@
 //!
 //! 1. `run` handles the shutdown signals.
 //! 2. `join_and_run` joins, and restarts the next layer when the certificates or addresses change.
-//! 3. `run_with_identity` starts the load balancer, and points the API clients at it.
+//! 3. `run_with_identity` starts a local API server load balancer, and points the clients at it.
 //! 4. `ApiClients::run` runs the agent, the DNS server, the Ingress proxy and WireGuard.
 
 pub mod inputs;
@@ -129,7 +129,8 @@ pub async fn join_and_run(
             () = shutdown.cancelled() => return Ok(()),
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
-        // In a dual-stack cluster, the address of the other IP family is detected unless it is set.
+        // In a dual-stack cluster, the node has a second IP, of the other family. A configured one
+        // is used if there is one. Otherwise it is looked up on the interface that has `address`.
         let detects_second_ip = settings.node_ip.len() < 2
             && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
         let same_family = false;
@@ -169,7 +170,7 @@ pub async fn join_and_run(
         ));
         let reload_requested = async {
             match reloads.recv().await {
-                // A daemon that is stopping its pods is not interrupted.
+                // Ignore the request if the daemon is stopping its pods for a machine shutdown.
                 Some(reload) if !drain.is_requested() => Ok(reload),
                 _ => std::future::pending().await,
             }
@@ -266,8 +267,9 @@ async fn run_with_identity(
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
-    // Remove partly written files only now. `delete_cache` must see even a partly written offline
-    // cache, to know that the cache's encryption key has to be deleted.
+    // `remove_leftovers` deletes partly written files, so it must run after `delete_cache`.
+    // Otherwise `delete_cache` could find no trace of a partly written offline cache, and would
+    // leave that cache's encryption key on disk.
     caravel_agent::remove_leftovers(&config.data_dir);
     let api_clients = ApiClients {
         agent: config,
@@ -302,7 +304,7 @@ struct ApiClients {
 
 impl ApiClients {
     /// Runs the agent until `stop`, and cancels `stop` if the agent fails. The DNS server and the
-    /// proxy keep running afterwards.
+    /// proxy are separate processes, which keep running afterwards. Only their supervision ends.
     async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, limits) = (self.agent, self.limits);
         let _stop = stop.clone().drop_guard();
@@ -356,7 +358,8 @@ fn balancer_component(
         grace: DRAIN_TIMEOUT + Duration::from_secs(5),
     };
     Component::restarting("api-balancer", Arc::new(resident), |resident| async move {
-        // The process is always needed, and takes over from its predecessor at once.
+        // The first closure says that the process is always needed. The second says that a new
+        // process may replace the old one at once.
         resident.run(|| true, || true).await
     })
 }

@@ -47,6 +47,7 @@ impl FromArgMatches for ClusterArgs {
         let mut given = Values::new();
         for id in matches.ids().map(clap::Id::as_str) {
             let name = id.replace('_', "-");
+            // Only a cluster-wide setting has a declared default.
             let is_cluster_wide = default_of(&name).is_some();
             if !is_cluster_wide {
                 continue;
@@ -184,7 +185,8 @@ pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[S
     };
     let mut defaults = Values::new();
     for Setting { key, value, .. } in file_settings {
-        // `null` turns a setting off only if the setting's default is empty.
+        // Collect the default of each cluster-wide key in the file. Skip a `null` if the default is
+        // not empty: that default would not turn the setting off, so the setting is inherited.
         if let Some(default) = default_of(key)
             && (default.is_empty() || !value.is_null())
         {
@@ -244,6 +246,8 @@ mod tests {
 
     #[test]
     fn a_nodes_own_network_settings_override_the_inherited_ones() {
+        // `expected` has the pod network and `disable-kube-proxy`, which is inherited only with
+        // `cni`. The unknown setting `of-a-later-release` is ignored.
         let inherited = "pod-network=cni disable-kube-proxy=true of-a-later-release=1";
         for (line, expected) in [
             ("caravel node", (PodNetwork::Cni, true)),
@@ -273,6 +277,7 @@ mod tests {
 
     #[test]
     fn a_flag_set_to_its_default_counts_as_given() {
+        // The cluster's cached value is 100, and the flag's default is 12,500.
         assert_eq!(config(CACHED, &[]).cluster.terminated_pod_gc_threshold, 100);
         let flags = ["--terminated-pod-gc-threshold=12500".to_owned()];
         assert_eq!(

@@ -3,8 +3,8 @@
 //!
 //! The steps are planned before the first one runs, and `--dry-run` prints them. The daemon's flags
 //! are appended to the configuration file as settings. Existing settings are never replaced, except
-//! for the join settings of a daemon that has not joined yet. `install` is idempotent, and reports
-//! success only once the started daemon says that it is running.
+//! for the settings for joining a cluster, such as the token, if the daemon has not joined yet.
+//! `install` is idempotent, and reports success only once the started daemon says it is running.
 
 mod announce;
 mod existing;
@@ -102,12 +102,12 @@ fn config_flag(config: &Path) -> String {
     format!(" --config '{}'", config.display())
 }
 
-/// Lists the steps of the installation. `before` and `after` are the current and the desired text
-/// of the configuration file.
+/// Lists the steps of the installation. `old_text` and `new_text` are the current and the desired
+/// text of the configuration file.
 fn plan(
     role: MachineRole,
     machine: &MachineFacts,
-    (config, before, after): (&Path, &str, &str),
+    (config, old_text, new_text): (&Path, &str, &str),
 ) -> Vec<InstallAction> {
     let mut steps = Vec::new();
     let in_path = ["/usr/bin", "/usr/local/bin", "/usr/sbin", "/usr/local/sbin"]
@@ -128,8 +128,8 @@ fn plan(
         });
         PROGRAM.into()
     };
-    if before != after {
-        steps.push(write_config(config, after));
+    if old_text != new_text {
+        steps.push(write_config(config, new_text));
     }
     if !machine.has_systemd {
         return steps;
@@ -219,30 +219,31 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     }
     // The configuration file goes through three texts. For example, with `--token=new`:
     //
-    //   before   mtu: 1400, token: old   the file as it is
-    //   base     mtu: 1400               without the join settings that the flags replace
-    //   after    mtu: 1400, token: new   with the flags appended
-    let before = read_config(config)?;
-    let base = settings::without_earlier_join(&before, given);
-    let after = settings::append_settings(&base, given, config)?;
+    //   old_text    mtu: 1400, token: old   the file as it is
+    //   kept_text   mtu: 1400               without the join settings that the flags replace
+    //   new_text    mtu: 1400, token: new   with the flags appended
+    let old_text = read_config(config)?;
+    let kept_text = settings::without_earlier_join(&old_text, given);
+    let new_text = settings::append_settings(&kept_text, given, config)?;
     // The daemon's parsed command, with the new settings.
-    let daemon = settings::parse_for_start(command, &after, config)?;
-    existing::check_cluster(&daemon, &settings::new_in(&before, given)).await?;
+    let daemon = settings::parse_for_start(command, &new_text, config)?;
+    existing::check_cluster(&daemon, &settings::new_in(&old_text, given)).await?;
     if machine.has_systemd {
         existing::check_role(role)?;
     }
     // The same command with the old settings, if that daemon has joined a cluster.
-    let earlier = settings::parse_daemon(command, &before, config)
+    let old_joined_daemon = settings::parse_daemon(command, &old_text, config)
         .ok()
         .filter(settings::has_joined);
-    let was_running = earlier.is_some() && machine.has_systemd && existing::is_installed(role);
+    let was_running =
+        old_joined_daemon.is_some() && machine.has_systemd && existing::is_installed(role);
     if must_keep_join_settings(&daemon) {
-        // The result is unused. The call fails if a flag differs from a join setting in `before`.
-        settings::append_settings(&before, given, config)?;
+        // This call is only a check. It fails if a flag differs from a join setting in `old_text`.
+        settings::append_settings(&old_text, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
     check_requirements(&daemon, dry_run).await?;
-    let mut steps = plan(role, &machine, (config, &before, &after));
+    let mut steps = plan(role, &machine, (config, &old_text, &new_text));
     if machine.has_systemd {
         steps.splice(..0, proxy_step()?);
     }
@@ -253,7 +254,8 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         println!("(nothing was done)");
         return Ok(ExitCode::SUCCESS);
     }
-    // With systemd, the last step restarts the daemon. It must wait until the listener is bound.
+    // With systemd, the last step restarts the daemon. That step is held back until `listener` is
+    // bound below, because the started daemon reports its status there.
     let restart = if machine.has_systemd {
         steps.pop()
     } else {
@@ -271,17 +273,16 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     };
     let timeout = verify::timeout(&daemon);
-    // The started daemon reports its status to this listener.
     let listener = Listener::bind(role)?;
     perform(&restart)?;
     let expected = Expected {
         role,
         config,
         given,
-        // Only newly configured taints are verified, because a controller may have removed a taint
-        // that the Node registered with earlier.
-        taints: match &earlier {
-            Some(earlier) if taints(earlier).is_empty() => taints(&daemon),
+        // Taints are verified only on a machine that had already joined without any. If the old
+        // settings had taints, a controller may since have removed those from the Node.
+        taints: match &old_joined_daemon {
+            Some(old_joined_daemon) if taints(old_joined_daemon).is_empty() => taints(&daemon),
             _ => &[],
         },
     };
@@ -295,13 +296,14 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         // The daemon keeps trying and may still succeed, so nothing is undone.
         Err(error @ StartError::Timeout(..)) => return Err(error.into()),
         // The new settings broke an installation that worked, so return to the old ones.
-        Err(error) if was_running && before != after => {
-            let restored = perform(&write_config(config, &before)).and_then(|()| perform(&restart));
+        Err(error) if was_running && old_text != new_text => {
+            let restored =
+                perform(&write_config(config, &old_text)).and_then(|()| perform(&restart));
             restored.with_context(|| format!("{error}. Restoring the configuration failed too"))?;
             anyhow::bail!("{error}. The previous configuration was restored");
         }
         Err(error) => {
-            remove_refused_setting(&error, role, config, given, &base, &after)?;
+            remove_refused_setting(&error, role, config, given, &kept_text, &new_text)?;
             anyhow::bail!("{error}. That setting was removed from the file: run `install` again");
         }
     }
@@ -318,25 +320,25 @@ fn must_keep_join_settings(daemon: &Command) -> bool {
 }
 
 /// Disables the unit, and removes the given setting that the daemon's error names. If the error
-/// names none, this fails and changes nothing. `base` and `after` are the text of the configuration
-/// file without and with the `given` settings.
+/// names none, this fails and changes nothing. `kept_text` and `new_text` are the text of the
+/// configuration file without and with the `given` settings.
 fn remove_refused_setting(
     error: &StartError,
     role: MachineRole,
     config: &Path,
     given: &settings::Mapping,
-    base: &str,
-    after: &str,
+    kept_text: &str,
+    new_text: &str,
 ) -> anyhow::Result<()> {
     let kept = settings::without_refused(given, &error.to_string());
-    let corrected = settings::append_settings(base, &kept, config)?;
+    let corrected = settings::append_settings(kept_text, &kept, config)?;
     anyhow::ensure!(
-        corrected != after,
+        corrected != new_text,
         "{error}. The unit stays enabled, and its settings are in {}",
         config.display()
     );
-    // Disable the unit first: without the refused setting, a restarted daemon would join on its
-    // own.
+    // Disable the unit before correcting the file. Otherwise systemd would restart the daemon, and
+    // the daemon would join the cluster without the setting that the user asked for.
     let disable = ["systemctl", "disable", "--now", role.unit()];
     perform(&InstallAction::Run(disable.map(str::to_owned).into()))?;
     perform(&write_config(config, &corrected))
@@ -397,12 +399,12 @@ fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
     if proxy::added("", variable).is_none() {
         return Ok(None);
     }
-    let before = match fs::read_to_string(proxy::FILE) {
+    let saved = match fs::read_to_string(proxy::FILE) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("read {}", proxy::FILE))?,
     };
     Ok(
-        proxy::added(&before, variable).map(|text| InstallAction::Write {
+        proxy::added(&saved, variable).map(|text| InstallAction::Write {
             path: proxy::FILE.into(),
             text,
             // A proxy's URL may hold a password.
@@ -484,8 +486,8 @@ mod tests {
             has_packaged_unit: false,
         };
         let config = Path::new("/etc/caravel/config.yaml");
-        // `after` is the desired text of the configuration file.
-        for (case, machine, after, expected) in [
+        // `new_text` is the desired text of the configuration file.
+        for (case, machine, new_text, expected) in [
             (
                 "a download, with systemd",
                 download,
@@ -505,7 +507,7 @@ mod tests {
                 "write /etc/caravel/config.yaml",
             ),
         ] {
-            let steps = plan(MachineRole::Node, &machine, (config, "", after));
+            let steps = plan(MachineRole::Node, &machine, (config, "", new_text));
             let lines: Vec<String> = steps.iter().map(ToString::to_string).collect();
             assert_eq!(lines.join("; "), expected, "{case}");
         }

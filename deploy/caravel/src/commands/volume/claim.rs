@@ -92,8 +92,8 @@ async fn wait_until_bound(
     loop {
         let claim = with_timeout(claims.get_opt(name)).await?;
         let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
-        // Before the claim is bound, `volumeName` is unchecked user input, and may name another
-        // namespace's volume.
+        // Trust `volumeName` only once the claim is bound. Until then it is unchecked user input,
+        // and may name a volume that belongs to another namespace's claim.
         if claim.status.and_then(|status| status.phase).as_deref() == Some("Bound") {
             let volume_name = claim.spec.and_then(|spec| spec.volume_name);
             return Ok(volume_name.unwrap_or_default());
@@ -129,8 +129,9 @@ fn refers_to_claim(volume: &PersistentVolume, namespace: &str, name: &str) -> bo
     })
 }
 
-/// Says where a cancelled operation leaves the data. A restore or a move first makes a `copy`, and
-/// then switches the volume to it. `source` is set after the switch, to the previous location.
+/// Says where a cancelled operation leaves the data. A restore or a move first writes the data to a
+/// new directory (`copy`), and then switches the volume to that directory. After the switch,
+/// `source` has the node and the path of the previous data.
 fn cancellation_message(operation: &Operation) -> String {
     if let Some((node, path)) = &operation.source {
         format!(
@@ -232,8 +233,9 @@ impl Claim {
         let key = request.annotation();
         let is_node_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
         let join_or_start = |active: Option<Operation>| -> Result<Operation> {
-            // A running backup or listing is replaced, because a backup may have captured the data
-            // before this command began. Any other running operation must be the requested one.
+            // If an operation is running, wait for it if it is the requested one, and fail if not.
+            // The exceptions are a backup and a listing, which the new operation replaces. A
+            // running backup may have captured the data before this command began.
             if let Some(active) = active
                 && !matches!(active.request, Request::Backup | Request::List)
             {
@@ -272,7 +274,8 @@ impl Claim {
                 Phase::Failed => bail!("{}", operation.message),
                 _ => progress.update(|| plain(&operation.message).to_string()),
             }
-            // The servers have picked up the operation, so the timeout restarts.
+            // `updated` is set once the servers have picked up the operation. From then on, the
+            // operation may take any time, and every successful poll restarts the timeout.
             if operation.updated.is_some() {
                 deadline = Instant::now() + WAIT_TIMEOUT;
             }

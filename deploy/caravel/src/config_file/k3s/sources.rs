@@ -1,6 +1,6 @@
 //! Collects the settings that are given as k3s's command-line flags and `K3S_*` environment
-//! variables. The `ALIAS_SCOPE` rows of the table in `docs/reference/k3s.md` give the key of
-//! each variable and short flag.
+//! variables. The table in `docs/reference/k3s.md` says which configuration key each variable and
+//! short flag stands for. `ALIAS_SCOPE` selects those rows.
 
 use super::fate::{self, is_k3s_only};
 use super::table::{self, ALIAS_SCOPE};
@@ -39,6 +39,8 @@ pub(in crate::config_file) fn take_flags(
             next_word.filter(|next| inline_value.is_none() && !next.starts_with('-'));
         let has_separate_value = separate_value.is_some();
         let value = inline_value.or(separate_value).unwrap_or("true").to_owned();
+        // Decide whether clap would reject the flag although k3s accepts it. `find_flag` finds the
+        // flags that Caravel has.
         let needs_translation = match find_flag(daemon, key) {
             // `--disable` may name a component that only k3s has.
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
@@ -47,7 +49,8 @@ pub(in crate::config_file) fn take_flags(
             None => is_k3s_only(key),
         };
         if !needs_translation {
-            // If the value is the next word, the next round pushes it back.
+            // The flag stays. If its value is the next word, the next iteration keeps that word
+            // too.
             let suffix = inline_value
                 .map(|value| format!("={value}"))
                 .unwrap_or_default();
@@ -90,6 +93,8 @@ fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a
 /// If k3s has `component` and Caravel does not, returns the notice that disabling it is
 /// unnecessary. The result is empty for any other component.
 pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
+    // Look up the component among the table's rows for `disable`. `Harmless` is the outcome for a
+    // setting that has no effect in Caravel.
     let mut outcomes = fate::apply("disable", "disable", component.trim(), "");
     outcomes.retain(|outcome| matches!(outcome, fate::Outcome::Harmless { .. }));
     outcomes

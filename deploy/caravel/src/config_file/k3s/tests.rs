@@ -42,15 +42,18 @@ fn is_consistent(cli: &clap::Command, row: &Row, name: &str) -> bool {
     // alias), as a top-level key, or as an entry in the value of a key such as `kubelet-arg`.
     let scope = row.scopes[0];
     let (target_key, _) = row.target();
+    // An alias stands for the key `target_key`. That key needs a row, unless it is only a flag.
     if scope == ALIAS_SCOPE {
         let is_only_a_flag = ["config", "cluster-reset"].contains(&target_key);
         return is_only_a_flag || row_for_name(TOP_LEVEL_SCOPE, target_key).is_some();
     }
+    // If Caravel has a flag with the key's name, the row must say that the key stays the same.
     if scope == TOP_LEVEL_SCOPE && is_caravel_flag(cli, name) {
         return row.fate == Fate::Same;
     }
     match row.fate {
-        // An entry of `disable` names a component, and a wildcard names no single flag.
+        // Caravel must have a flag of this name. The exceptions are an entry of `disable`, which
+        // names a component, and a wildcard, which names no single flag.
         Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(cli, name),
         Fate::Mapped => is_caravel_flag(cli, target_key),
         // The key's entries need a catch-all row, or an unknown entry would be dropped silently.
@@ -122,6 +125,7 @@ fn flags_become_their_equivalents_and_override_the_file() {
         ("up -s=https://a:6443 -v 2", "", "--join=https://a:6443"),
         ("node -s https://a:6443 --pod-max-pids -1", "", "--server https://a:6443 --pod-max-pids -1"),
         ("up --cluster-init=false --embedded-registry=true", "cluster-init: true", "--embedded-registry"),
+        // The entries of `kubelet-arg` add up, and those of the command line come last.
         ("up --kubelet-arg max-pods=2 --kubelet-arg=port=1", "kubelet-arg: max-pods=1", "--max-pods=1 --max-pods=2 --kubelet-port=1"),
         ("up --disable runtimes,coredns --disable traefik", "", "--disable=coredns --disable traefik"),
         ("up --max-pods=2", "kubelet-arg: max-pods=1", "--max-pods=2"),
@@ -150,7 +154,7 @@ fn unsupported_settings_are_refused_by_name_without_their_secrets() {
     ];
     for (text, subject) in cases {
         let error = try_merge("up", text).unwrap_err();
-        // `c:1` is the configuration file's name and line.
+        // `c:1` is the configuration file's name and line. `hunter2` stands for a secret.
         let start = format!("c:1: k3s's {subject} is not supported: ");
         assert!(
             error.starts_with(&start) && !error.contains("hunter2"),

@@ -28,12 +28,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ApiClients, supervise_during};
 
-/// How long to wait for a server after a boot. Static pods wait longer than this before they start
-/// without a server. So the cache is in use by then, and they get the environment variables of
-/// Services from it.
+/// How long to wait for a server after a boot. This is shorter than the time for which static pods
+/// wait for a server. The cache is therefore in use before they start, and supplies their
+/// environment variables for Services.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
-/// How long to wait for a server after a restart of only the daemon. The wait is long because the
-/// existing firewall rules still route to pods on other nodes. Rules from the cache would not.
+/// How long to wait for a server after a restart of only the daemon. The firewall rules from before
+/// the restart still route to pods on other nodes. Switching to the cache would remove those
+/// routes, so this wait is long.
 const WAIT_AFTER_RESTART: Duration = Duration::from_secs(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
@@ -96,6 +97,7 @@ pub(super) async fn run(
     };
     // `cache` is `Some` if the next mode is offline.
     let mut cache = None;
+    // Without the marker, there are no firewall rules worth keeping, so the node may start offline.
     if !switch.synced_marker.exists() {
         let waiting = switch.cache_unless_reachable(WAIT_AT_BOOT);
         cache = shutdown.run_until_cancelled(waiting).await.flatten();
@@ -121,7 +123,8 @@ impl ModeSwitch {
     /// which cancels `stop` in such an outage.
     async fn run_online(&self) -> anyhow::Result<Option<Snapshot>> {
         let stop = self.shutdown.child_token();
-        // The recorder publishes its snapshot here, from the first synchronization on.
+        // The first synchronization is complete once the recorder has fetched the node's objects
+        // from a server. From then on, the recorder publishes its snapshot here.
         let (sender, mut snapshots) = watch::channel(None::<Snapshot>);
         let latest_snapshot = snapshots.clone();
         // The online agent can fall back on the snapshot for ConfigMaps and Secrets.
@@ -183,6 +186,7 @@ impl ModeSwitch {
     /// Returns the cache once no server has responded for `max_wait`. Without a cache, it never
     /// returns.
     async fn cache_after_outage(&self, max_wait: Duration) -> Snapshot {
+        // Check again and again while the servers respond. `WAIT_AT_BOOT` is only the pause here.
         loop {
             sleep(WAIT_AT_BOOT).await;
             if timeout(max_wait, self.until_reachable()).await.is_err() {

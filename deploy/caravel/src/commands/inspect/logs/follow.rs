@@ -31,14 +31,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The command fails when no search has succeeded for this long.
 const RETRY_FOR: Duration = Duration::from_secs(120);
 
-/// Prints `matches`, whose search began at `started`, and then new lines until standard output is
-/// closed. Each round of the loop prints the last search, runs the next one, and catches up on the
-/// sources that have recovered.
+/// Prints `matches`, whose search ran at `searched_at`, and then new lines until standard output
+/// is closed. Each round of the loop prints the last search, runs the next one, and catches up on
+/// the sources that have recovered.
 pub async fn run(
     mut search: Search<'_>,
     kubeconfig: &Kubeconfig,
     mut matches: Matches,
-    mut started: Instant,
+    mut searched_at: Instant,
 ) -> Result<()> {
     let args = search.args;
     let mut kubeconfig = kubeconfig.clone();
@@ -47,12 +47,13 @@ pub async fn run(
     // The start of each current outage, by source.
     let mut outages = BTreeMap::new();
     // The time from which the current search looked for lines.
-    let mut window_start = started;
-    // Lines up to this time were cut off by `--tail`, and must not be printed after an outage.
+    let mut searched_since = searched_at;
+    // A search that reaches a limit, such as `--tail`, is *truncated*: it drops its oldest lines,
+    // up to the time `until`. A search after an outage must not print the lines dropped here.
     let tail_cutoff = matches.truncated.map(|truncated| truncated.until);
     // The lines to print next. A round starts with the lines that the last round caught up on.
     let mut lines: Vec<Entry> = Vec::new();
-    // The user asked for the limit on lines, so only the other limits deserve a warning.
+    // The user asked for `Limit::Lines` with `--tail`, so only the other limits get a warning.
     if let Some(truncated) = matches.truncated
         && truncated.limit != Limit::Lines
     {
@@ -63,12 +64,12 @@ pub async fn run(
         for (source, warning) in matches.missing_sources() {
             outages.entry(source).or_insert_with(|| {
                 warn(&warning);
-                window_start
+                searched_since
             });
         }
         lines.extend(positions.advance(matches, Instant::now()));
         lines.sort_by_key(|entry| entry.line.time);
-        // Searches overlap, so they can reach back before `--since`.
+        // Each search overlaps the previous one, so it can find lines from before `--since`.
         lines.retain(|entry| Some(entry.line.time) >= args.since);
         match std::io::stdout().write_all(render(&lines, args)?.as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
@@ -77,20 +78,22 @@ pub async fn run(
         lines.clear();
         tokio::time::sleep(INTERVAL).await;
         // The next search covers the time since the previous one began.
-        window_start = started;
-        started = Instant::now();
-        matches = search_with_retries(&mut search, &mut kubeconfig, window_start).await?;
+        searched_since = searched_at;
+        searched_at = Instant::now();
+        matches = search_with_retries(&mut search, &mut kubeconfig, searched_since).await?;
         let missing_sources = matches.missing_sources();
         let mut recovered = outages.clone();
         recovered.retain(|source, _| !missing_sources.contains_key(source));
+        // Fetch the lines that each recovered source wrote during its outage.
         for (source, outage_start) in recovered {
             match search_missed(&mut search, &mut kubeconfig, &source, outage_start).await? {
                 Some(missed) => {
                     outages.remove(&source);
                     lines.extend(positions.catch_up(missed, tail_cutoff, Instant::now()));
                 }
-                // Hold back this source's newest lines. Printing them would advance its position,
-                // and the older, missed lines would never be printed.
+                // The source is missing again, so its outage continues. Drop its newest lines for
+                // now. If they were printed, `positions` would treat the older, missed lines as
+                // printed too. The next successful `search_missed` fetches both.
                 None => matches.lines.retain(|entry| !source.has(entry)),
             }
         }

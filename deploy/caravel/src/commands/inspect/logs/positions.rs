@@ -83,15 +83,16 @@ impl Positions {
 
     /// Returns those of `lines` that are later than `after` and were not returned before.
     ///
-    /// This is also called for the lines that earlier searches missed while a node or namespace was
-    /// unavailable. That is why it takes `after` and ignores `skipped_until`, which other searches
-    /// may have advanced in the meantime.
+    /// This is also called for the lines that were missed while a node or namespace was
+    /// unavailable. Other searches may have moved `skipped_until` past those lines in the meantime.
+    /// So this function ignores `skipped_until`, and the caller passes the limit as `after`.
     pub fn catch_up(
         &mut self,
         mut lines: Vec<Entry>,
         after: Option<Timestamp>,
         now: Instant,
     ) -> Vec<Entry> {
+        // Lines do not carry their index, so count each log's lines with equal timestamps here.
         let mut previous_positions: HashMap<Log, Position> = HashMap::new();
         lines.retain(|entry| {
             let log = Log::of(entry);
@@ -199,6 +200,7 @@ mod tests {
     fn truncation_is_a_gap_only_if_it_drops_unprinted_lines() {
         let mut positions = Positions::default();
         positions.advance(matches("a1 a2", ALL), Instant::now());
+        // A limit of 2 drops only the two printed lines. A limit of 1 drops `a3` too.
         assert!(!positions.has_gap(&matches("a1 a2 a3 a4", 2)));
         assert!(positions.has_gap(&matches("a1 a2 a3 a4", 1)));
     }
@@ -207,6 +209,8 @@ mod tests {
     fn missed_lines_are_returned_although_other_searches_were_truncated() {
         let (mut positions, now) = (Positions::default(), Instant::now());
         positions.advance(matches("a5 a6 a7", 2), now);
+        // That search skipped everything up to second 5. Yet `b2` is printed, because `catch_up`
+        // skips only up to second 1.
         let before_tail = Timestamp::from_second(1).ok();
         let mut lines = positions.catch_up(matches("b1 b2 b9", ALL).lines, before_tail, now);
         lines.extend(positions.advance(matches("a7 a8 b9", ALL), now));

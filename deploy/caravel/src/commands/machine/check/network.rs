@@ -41,7 +41,7 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         _ => return Vec::new(),
     };
     // A server has cluster settings in its own configuration.
-    let server_settings = server
+    let configured_on_server = server
         .and_then(|server| server.cluster.own_settings())
         .unwrap_or_default();
     // A node that has joined a cluster has stored that cluster's settings in its identity. Its
@@ -50,14 +50,17 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     let identity = identity.ok().flatten();
     let [pods, services] = match identity.as_ref().and_then(joined_ranges) {
         Some(ranges) => ranges,
-        None => [server_settings.cluster_cidr, server_settings.service_cidr],
+        None => [
+            configured_on_server.cluster_cidr,
+            configured_on_server.service_cidr,
+        ],
     };
     // The node's own network settings are completed with those of the cluster.
-    let stored_settings = identity.as_ref().map_or("", |identity| &identity.network);
-    let node_settings = node
+    let inherited_from_cluster = identity.as_ref().map_or("", |identity| &identity.network);
+    let effective_settings = node
         .cni
         .network
-        .resolve(stored_settings)
+        .resolve(inherited_from_cluster)
         .unwrap_or_default();
     // The traffic that the firewall must allow. The DNS server has the tenth Service address.
     let needs = Needs {
@@ -67,9 +70,9 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         api_port: node.balancer_port,
     };
     let mut ranges: Vec<IpNet> = Vec::new();
-    // The pod ranges are skipped with a CNI plugin, because its routes cannot be distinguished from
-    // the host's.
-    if node_settings.pod_network != PodNetwork::Cni {
+    // A CNI plugin adds its own routes to the pod ranges. These look like any other route of the
+    // host, and would be reported as overlaps. So with a plugin, the pod ranges are not checked.
+    if effective_settings.pod_network != PodNetwork::Cni {
         ranges.extend(pods.iter());
     }
     ranges.extend(services.iter());
@@ -78,7 +81,7 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         check_firewall(&needs),
         check_overlaps(&ranges, &node.bridge).await,
     ];
-    if let Some(outcome) = check_cni(&node.cni, &node_settings) {
+    if let Some(outcome) = check_cni(&node.cni, &effective_settings) {
         all.push(outcome);
     }
     all
@@ -135,11 +138,13 @@ fn joined_ranges(identity: &Identity) -> Option<[Cidrs; 2]> {
 
 fn check_ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     let ignored_sockets = BTreeSet::new();
-    let open = listeners::read(&ignored_sockets).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
+    let open_ports =
+        listeners::read(&ignored_sockets).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
     let is_running = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
-    // Each row has a port, its setting, and the Caravel process that may be listening on it.
+    // Each row has a port, its setting, and the Caravel process that may be listening on it. An
+    // open port is a conflict only if that process is not running.
     let wanted = [
         (Port::udp(node.dns.dns_port), "dns-port", "dns"),
         (Port::tcp(node.dns.dns_port), "dns-port", "dns"),
@@ -149,14 +154,14 @@ fn check_ports(node: &NodeSettings, needs: &Needs) -> Outcome {
             "dns",
         ),
         (Port::tcp(node.balancer_port), "balancer-port", "balancer"),
-        // The node daemon has this port, but no PID file. The API load balancer stands in for it,
-        // because it is the first process that the daemon starts.
+        // The node daemon listens on this port, but has no PID file. The API load balancer is the
+        // first process that the daemon starts. So if the balancer runs, the port counts as ours.
         (Port::tcp(node.kubelet_port), "kubelet-port", "balancer"),
     ];
     let mut taken_ports: Vec<String> = Vec::new();
     let mut settings_to_change: Vec<&str> = Vec::new();
     for (port, setting, process) in wanted {
-        if open.contains(&port) && !is_running(process) {
+        if open_ports.contains(&port) && !is_running(process) {
             taken_ports.push(port.to_string());
             settings_to_change.push(setting);
         }

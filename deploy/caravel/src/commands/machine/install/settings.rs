@@ -2,8 +2,8 @@
 //! resulting file as the daemon would. `install` calls these functions in order:
 //!
 //! 1. `of_flags` turns flags into settings, such as `--max-pods=5` into `max-pods: 5`.
-//! 2. `without_earlier_join` removes from the file's text the join settings that they replace.
-//! 3. `append_settings` adds them to the text, which keeps the user's comments.
+//! 2. `without_earlier_join` removes from the file's text old values of keys such as `token`.
+//! 3. `append_settings` adds the new settings to the text, and keeps the user's comments.
 //! 4. `parse_for_start` parses the result.
 
 use crate::cli::{Cli, Command};
@@ -136,8 +136,8 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
         return before.to_owned();
     };
-    // A key is stale if the file and `settings` disagree on it. For example, a new `token` makes
-    // both the file's `token` and its `token-file` stale.
+    // A key is stale if the file and `settings` disagree on it, even if only one of them has it.
+    // For example, a new `token` makes both the old `token` and the old `token-file` stale.
     let given = JOIN_KEYS
         .iter()
         .filter(|(key, _)| settings.contains_key(*key));
@@ -178,7 +178,7 @@ fn without_keys(yaml: &str, keys: &[&str]) -> String {
     kept
 }
 
-/// The settings that the file does not have yet.
+/// Returns the `settings` that the file's text `before` lacks, or sets to a different value.
 pub fn new_in(before: &str, settings: &Mapping) -> Mapping {
     let existing = caravel_yaml::from_str::<Mapping>(before).unwrap_or_default();
     let mut new = settings.clone();
@@ -276,14 +276,16 @@ fn parse(
     let config_flag = format!("--config={}", path.display());
     let words = vec!["caravel".into(), config_flag.into(), command.into()];
     let is_variable_set = |_: &str| false;
-    // The last argument reads the file, and returns `config` in its place.
+    // `merge` turns the settings of the file into flags. Its last argument is the function that
+    // reads the file. Here that function returns the text `config`, and does not use the disk.
     let file = config_file::merge(words, &cli, &is_variable_set, &|_| Ok(config.to_owned()))?;
     let matches = cli.try_get_matches_from(&file.args);
     let matches = matches.map_err(|error| {
         anyhow::anyhow!("{}: {}", path.display(), file.describe_usage_error(&error))
     })?;
     let mut daemon = Cli::from_arg_matches(&matches)?.command;
-    // A key that turns a setting off produces no flag, so clap has not seen it.
+    // A line such as `disable-kube-proxy: false` produces no flag, so clap has not seen it. Mark
+    // such settings as given, or the daemon would inherit the cluster's value instead.
     crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut daemon, &file.settings);
     // As in k3s, a server may join with the key `server` instead of `join`.
     config_file::hazards::join_by_server_key(&mut daemon, &file);
@@ -409,6 +411,7 @@ mod tests {
             ),
             ("token-file: /t\r\nnode-name: a\r\n", "node-name: a\r\n"),
             ("token: new\n", "token: new\n"),
+            // A mapping in braces cannot be edited line by line, so the text is unchanged.
             ("{token: old}", "{token: old}"),
         ] {
             assert_eq!(

@@ -140,9 +140,9 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
         "the migration began on this server: run the command without --server"
     );
     if journal.role == Role::FirstServer && !journal.done.contains(&Step::Release) {
-        // Stop if this migration was cancelled and another server has begun a new one. The other
-        // servers would otherwise mistake this server's outdated export for the export of the new
-        // migration.
+        // This migration may have been cancelled, and another server may have begun a new one. If
+        // this server went on, the other servers would take its outdated export for that of the new
+        // migration. So stop in that case.
         let api = old_api(&journal)?;
         ensure!(
             !freeze::is_superseded(&api, &journal.node).await,
@@ -293,6 +293,7 @@ async fn stop_old_installation(journal: &Journal) -> Result<()> {
             .iter()
             .map(|failure| format!("      warning: {failure}")),
     );
+    // Pods keep their UIDs, so Caravel would otherwise find the old kubelet's files for them.
     volumes::set_pods_aside()?;
     Box::pin(network::remove(&journal.installation)).await
 }
@@ -390,8 +391,8 @@ async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
                 Ok(waiting_for(&phases.behind(servers, Phase::Ready)))
             }
             Ok(phases) => {
-                // `behind` lists the servers that have not reached a phase. The export is complete
-                // as soon as any server has announced `Released`.
+                // The first server announces `Released` after its export, so the export is complete
+                // once any server has announced it. `behind` lists the servers that have not.
                 let is_exported = phases.behind(servers, Phase::Released).len() < servers.len();
                 Ok(pending_unless(is_exported, "waiting for the first server"))
             }
@@ -415,6 +416,7 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     let server_config = server_config.context("this machine is not a server")?;
     freeze::freeze(api, &journal.cluster.api_urls).await?;
     let exported = export(api).await?;
+    // Keep the long-lived service account tokens in the exported Secrets valid.
     credentials::add_secret_tokens(&mut founding.authority, &exported);
     let revision = exported.revision();
     let mut report = Report::default();

@@ -81,7 +81,7 @@ impl Import {
     }
 }
 
-/// The findings that only a server has, because only it can read the old cluster.
+/// The part of the survey that is made only on a server, since a node cannot read the old cluster.
 struct ClusterSurvey {
     import: Import,
     nodes: usize,

@@ -9,8 +9,11 @@ use std::ffi::OsString;
 use std::path::Path;
 
 /// Checks the file as each of the daemons `up`, `node` and `server` would read it, because the file
-/// does not say which daemon it is for. A value is an error if any of the three daemons rejects it.
-/// A missing key is an error only if all three daemons need that key.
+/// does not say which daemon it is for.
+///
+/// A mistake in the file, or in a file that it refers to, fails the check at once. A usage error
+/// from clap, such as a missing required key, may only mean that the file is for another daemon.
+/// So a usage error fails the check only if all three daemons get one.
 pub fn check(path: &Path) -> Result<(), String> {
     mistakes(path).map_err(|lines| lines.replace('\n', "; "))
 }
@@ -23,7 +26,8 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
         let mut args = Vec::from(["caravel", daemon, "--config"].map(OsString::from));
         args.push(path.into());
         let read = |name: &str| match caravel_yaml::read_file(name) {
-            // A missing default file counts as empty, so that registries.yaml is still checked.
+            // A machine may have no configuration file at the default path. Treat that file as
+            // empty, because a daemon would still read other files, such as registries.yaml.
             Err(error)
                 if name == config_file::DEFAULT && error.kind() == std::io::ErrorKind::NotFound =>
             {
@@ -44,7 +48,7 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
                     .map_err(|error| merged.with_setting_locations(&describe(&error)))?;
                 is_accepted_by_any = true;
             }
-            // A usage error, such as a missing key, counts only if no daemon accepts the file.
+            // An earlier daemon has accepted the file, so this usage error does not count.
             Err(_) if is_accepted_by_any => {}
             Err(error) => usage_error = merged.describe_usage_error(&error),
         }

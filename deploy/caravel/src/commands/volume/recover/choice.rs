@@ -111,9 +111,9 @@ pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) ->
     let name = volume.metadata.name();
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
     let first_directory = format!("/{}", directory(name, claim));
-    let is_replaced = local.is_some_and(|local| !local.path.ends_with(&first_directory));
+    let has_new_directory = local.is_some_and(|local| !local.path.ends_with(&first_directory));
     let operation = Operation::of(volume, OPERATION);
-    let is_moved = operation
+    let last_operation_is_move = operation
         .as_ref()
         .is_some_and(|operation| operation.request == Request::Move);
     let is_restoring = operation.is_some_and(|operation| {
@@ -123,12 +123,14 @@ pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) ->
     let recovery = annotation(&claim.metadata, RECOVERY_ANNOTATION)
         .filter(|_| is_provisioned_for(claim, name));
     match recovery {
-        Some(FINISHED) if is_replaced => State::Restored,
+        Some(FINISHED) if has_new_directory => State::Restored,
         Some(STARTED) if is_restoring => State::Restoring,
         // The recovery was interrupted before the restore, or the restore has failed.
-        Some(STARTED) if !is_replaced => State::Empty,
+        Some(STARTED) if !has_new_directory => State::Empty,
         // The restore has succeeded, but the recovery was interrupted before it wrote `FINISHED`.
-        Some(STARTED) if !is_moved => State::Restored,
+        Some(STARTED) if !last_operation_is_move => State::Restored,
+        // No recovery is known to have filled this volume. For example, the claim has no
+        // annotation, or the path was changed by a move and not by a restore.
         _ => State::Occupied,
     }
 }
@@ -243,6 +245,7 @@ mod tests {
             (Some(1000 << 20), 1, "1000Mi"),
             (Some(10_000_000_000), 1, "10G"),
             (None, 0, "1Mi"),
+            // The estimate is 100 MiB, plus a tenth, plus 1 MiB for rounding up.
             (None, 100 << 20, "111Mi"),
             (None, u64::MAX, "9223372036854775807"),
         ] {
@@ -348,7 +351,8 @@ mod tests {
             serde_json::from_value::<PersistentVolume>(volume).unwrap()
         };
         // `volumes` has the node, namespace and size of each existing volume. The new volume is in
-        // the namespace "own".
+        // the namespace "own". In the first case the ready nodes tie, and the first one wins. In
+        // the last two, "small" loses by its volume of that namespace, and then by its total size.
         for (volumes, bytes, expected) in [
             (vec![], 1, "small"),
             // Only the large node has room for 11 bytes.

@@ -118,7 +118,7 @@ impl BackupRepository {
     pub async fn claims(&self) -> Result<Vec<ObjectName>> {
         let mut claims = Vec::new();
         let mut namespaces = self.folders("").await?;
-        // The validators return a list of errors.
+        // `dns_label` and `dns_subdomain` return a name's errors, so an empty list means valid.
         namespaces.retain(|namespace| dns_label(namespace).is_empty());
         for namespace in namespaces {
             let mut names = self.folders(&format!("{namespace}/")).await?;

@@ -150,6 +150,7 @@ fn rollback_message(status: &Status, state: &str) -> String {
 /// must also run containers and be Ready.
 async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> Option<String> {
     let node = machine.node.as_deref()?;
+    // A node that was not Ready before the upgrade need not be Ready after it.
     if machine.was_ready && !status.node_ready {
         return Some("not Ready, or its containers, DNS or proxies do not start".to_owned());
     }

@@ -86,6 +86,7 @@ async fn inspect_node(
         Ok(Status {
             version: "-".to_owned(),
             obstacle: Some(Obstacle {
+                // The node refuses upgrades by design, and not because of a fault.
                 intended: true,
                 message: "it is a stock kubelet".to_owned(),
             }),
