@@ -150,8 +150,9 @@ impl Runner<'_> {
             .await
     }
 
-    /// Waits until the checks are steady. Fails if they do not become steady within a few seconds.
-    /// That time is extended while pods are still starting.
+    /// Waits until the checks are steady, and fails if they are not steady after `max_wait`. Pods
+    /// that are still starting may be the reason for failed checks. So `max_wait` counts from the
+    /// last time that a pod was starting, but only the first `--settle` seconds can extend it.
     async fn await_baseline(
         &self,
         recording: &Mutex<Recording>,
@@ -164,8 +165,6 @@ impl Runner<'_> {
             self.or_interrupt(sleep(TICK)).await?;
             let (now, recording) = (self.now(), recording.lock());
             let is_starting = !recording.cluster.unready().is_empty();
-            // `max_wait` counts from the last time that a pod was starting. `--settle` limits this
-            // extension.
             if is_starting && now - begun < self.options.settle.as_secs_f64() {
                 last_seen_starting = now;
             }
@@ -189,6 +188,7 @@ impl Runner<'_> {
         // `reported_at` and `restarted_at` are seconds since `begun`. They space out the progress
         // lines and the restarts of the daemon.
         let (mut reported_at, mut restarted_at) = (0.0, 0.0);
+        // The cluster's reaction decides the default duration. Once seen, it is not read again.
         let mut reaction = Reaction::Awaited;
         loop {
             if reaction == Reaction::Awaited {
@@ -257,9 +257,10 @@ impl Runner<'_> {
     /// Waits until the host is back, the cluster is no worse than before, and the checks are
     /// steady. If that takes longer than `--settle`, returns the reason.
     async fn settle(&self, step: &Step, recording: &Mutex<Recording>) -> Option<String> {
+        // Both are the time of the repair: in seconds of the run, and by the machine's clock.
         let (begun, repaired) = (self.now(), caravel_host::clock::machine_now());
-        // The daemon keeps running during these faults, so there is no need to wait up to 10 s for
-        // its next Lease renewal.
+        // A node is normally back only once its daemon renews the Lease, which can take 10 s.
+        // During these faults the daemon keeps running, so the host counts as back at once.
         let kept_running = matches!(
             step.fault,
             Fault::Drain | Fault::SlowLink | Fault::LossyLink
