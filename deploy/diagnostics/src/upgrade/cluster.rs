@@ -101,7 +101,8 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     });
     let servers = join_all(health_requests).await;
     // An error of the next two RPCs counts as no rotation. A release without the RPC has no such
-    // rotation, and any other failure shows in the servers' health.
+    // rotation, and any other failure shows in the servers' health. *Sealing* is encryption at
+    // rest.
     let encryption_keys = call(client.sealing(SealingRequest {})).await;
     let rotates_key = encryption_keys.is_ok_and(|keys| {
         let is_distributing_next_key = keys.next > 0;

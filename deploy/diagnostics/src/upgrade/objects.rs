@@ -155,7 +155,8 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
-    // A rule applies to one kind, so the object is checked in two views:
+    // The tables `CHANGES` have a rule for each change, and each rule is written for one kind. A
+    // rule for Pods must also find pod templates, so the object is checked in two views:
     //
     //   object       as_pod                       as_workload
     //   Service      ("Service", the object)      the same
@@ -174,6 +175,7 @@ fn changes(
         _ => (kind, object),
     };
     let mut found = Vec::new();
+    // First report the newly enforced fields that a pod, a pod template or a Service sets.
     if pod.is_some() || matches!(kind, "Pod" | "Service") {
         let all = fields.in_object(resource_type, object).into_iter();
         found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
@@ -236,13 +238,16 @@ mod tests {
         // Columns: the object's API version and kind, the object, the releases that the upgrade
         // applies, and the number of expected changes.
         for (version, kind, object, releases, count) in [
+            // One of the pod's two fields takes effect in 0.2.0, and the other in 0.3.0.
             ("v1", "Pod", &pod, from_0_1, 2),
             ("v1", "Pod", &pod, from_0_2, 1),
             ("v1", "Pod", &pod, &[], 0),
+            // The ReplicaSet's pod is skipped, because its template is reported instead.
             ("v1", "Pod", &owned, from_0_1, 0),
             ("apps/v1", "Deployment", &template, from_0_2, 1),
             ("batch/v1", "CronJob", &cron_job, &["0.5.0"], 1),
             ("v1", "Pod", &critical, &["0.6.0"], 1),
+            // A LoadBalancer Service gets the nodes' addresses only if it has no class.
             ("v1", "Service", &pending, from_0_2, 1),
             ("v1", "Service", &classed, from_0_2, 0),
         ] {
@@ -272,6 +277,7 @@ mod tests {
                 .into(),
             &mut report,
         );
+        // The /25 and the /26 are inside 10.42.1.0/24.
         assert_eq!(report.findings.len(), 2);
     }
 

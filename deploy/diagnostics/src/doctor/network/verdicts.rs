@@ -33,8 +33,8 @@ pub(super) struct Observed {
     pub stuck: BTreeMap<String, String>,
     /// The nodes whose kubelet port the API server cannot reach.
     pub unreachable: Vec<String>,
-    /// The nodes that the API server reaches only through a tunnel that the node has opened, as
-    /// from behind NAT.
+    /// The nodes that the API server reaches only over a connection that the node has opened, as
+    /// from behind NAT. This has nothing to do with the VXLAN tunnel for pod traffic.
     pub tunnelled: Vec<String>,
     /// The WireGuard status of each node that uses it.
     pub wireguard: BTreeMap<String, caravel_wireguard::Status>,
@@ -154,8 +154,10 @@ fn diagnose(
     detail: &str,
 ) -> Option<Verdict> {
     let site = |name| observed.nodes.get(name).map(Site::of).unwrap_or_default();
-    // Whether pod traffic between the nodes is routed directly, or through the VXLAN tunnel.
-    let path = (detail.parse().ok()).and_then(|ip| site(from).path_to(&site(to), Family::of(ip)));
+    // Whether unencrypted pod traffic between the nodes is routed directly, or sent by VXLAN. It is
+    // known only if `detail` is a pod's IP. `site` has a node's addresses and subnets.
+    let plain_path =
+        (detail.parse().ok()).and_then(|ip| site(from).path_to(&site(to), Family::of(ip)));
     // The WireGuard status that `from` reports for its peer `to`.
     let peer = observed.peer(from, to);
     let has_wireguard_key = |name: &str| {
@@ -174,15 +176,16 @@ fn diagnose(
             .get(name)
             .is_some_and(|node| !is_caravel(node))
     };
-    let (code, description, remedy) = match (kind, path) {
+    let (code, description, remedy) = match (kind, plain_path) {
         // Other software provides the network: that of a stock node, or a CNI plugin.
         ("pod" | "mtu", _) if is_stock(from) || is_stock(to) => ("network-pods", "packets of a stock kubelet's pods are lost".into(), "run one CNI plugin on all nodes, without pod-encryption; see its logs, its MTU, and the ports that it needs between the nodes".into()),
         ("dns" | "service", _) if is_stock(from) => ("network-service", "Services or cluster DNS do not respond on a stock kubelet".into(), "run kube-proxy there, and check that kube-dns has endpoints (docs/operate/stock-kubelet.md)".into()),
         ("pod" | "mtu", _) if observed.has_plugin(from, to) => ("network-pods", "the CNI plugin's network loses packets between pods".into(), "see the plugin's logs, its MTU, and the ports that it needs between the nodes".into()),
         // Only WireGuard carries pod traffic through NAT.
         ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
-        // The peer has never answered WireGuard at one of its own addresses, so it is behind NAT.
-        // Its node port is not expected to be reachable.
+        // `verified` has the peer's published addresses at which it has answered WireGuard. If
+        // there are none, the peer is behind NAT, and its node port is not expected to be
+        // reachable.
         ("nodeport", _) if peer.is_some_and(|peer| peer.verified.is_empty()) => return None,
         // WireGuard needs a key on both nodes, then a path between them, and then forwarding.
         ("pod" | "node", _) if is_encrypted && !both_have_keys => ("network-encryption", "one of the nodes has no WireGuard key, and nothing is sent in clear text".into(), "upgrade that node, or see its log".into()),
@@ -217,7 +220,8 @@ mod tests {
                 "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{segment}.1")}]}});
             (name.to_owned(), serde_json::from_value(node).unwrap())
         };
-        // Node `a` reports. `b` is on the same subnet, `c` is on another, and `d` is behind NAT.
+        // Node `a` reports. `b` is on the same subnet, so traffic to it is routed directly. `c` is
+        // on another subnet, so traffic to it uses VXLAN. `d` is behind NAT.
         for (report, expected) in [
             ("done", "pods on 1 node(s) reach each other"),
             (
