@@ -8,8 +8,8 @@
 //! ```
 //!
 //! In a lab with NAT, a NAT router takes each node's place on the segment. The node moves to a
-//! private bridge, where its router is .1. For both hosts, `host.nat` is the router's public
-//! address.
+//! private bridge, where its router is .1. The field `Host::nat` of both the node and its NAT
+//! router holds the router's address on the segment.
 //!
 //! The `Record` describes the lab's hosts and subnets, and the `Layout` names its links and files.
 //! `nth(subnet, n)` is the subnet's nth address. Each step runs `ip -batch` or `nft -f`, because
@@ -161,8 +161,8 @@ pub(crate) fn links_of(
     }
 }
 
-/// Creates the [dead end](Layout::dead_end) unless it exists, and returns its name. The dead end is
-/// a bridge that is always down, and so drops all frames of its links.
+/// The [dead end](Layout::dead_end) is a bridge that is always down, and so drops all frames of its
+/// links. This function creates that bridge unless it exists, and returns its name.
 pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
     let name = layout.dead_end();
     let created = ip(
@@ -238,6 +238,7 @@ fn sysctls(record: &Record, host: &Host) -> Vec<(&'static str, &'static str)> {
 /// Returns the `ip` commands that add a host's routes: to other segments through the router, and to
 /// everything else through the gateway.
 fn routes(record: &Record, host: &Host) -> String {
+    // Find the subnet that has the host's gateway. For a node behind NAT, it is the private one.
     let own_subnet = match (host.role, host.nat) {
         // The router between the segments needs no routes.
         (Role::Router, None) => return String::new(),
@@ -260,7 +261,7 @@ fn routes(record: &Record, host: &Host) -> String {
     }
     for other in record.subnets().filter(|subnet| *subnet != own_subnet) {
         // The other segment is reached through the router. This machine's own address on that
-        // segment is the exception, and is reached directly.
+        // segment is the exception: it is reached through the gateway, which is this machine.
         commands += &format!(
             "route add {other} via {router}\nroute add {} via {gateway}\n",
             nth(other, GATEWAY)
@@ -301,8 +302,8 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
         let _ = ip(&format!("link delete {name}\n"), Command::new("ip"));
     }
     let table = layout.table();
-    // Each table is declared first, so that deleting a missing table succeeds. The first command
-    // still fails on a kernel without IPv6.
+    // Each table is declared first, so that deleting a missing table succeeds. The error for
+    // IPv6 is ignored, because that command still fails on a kernel without IPv6.
     let _ = nft(&format!("table ip6 {table}\ndelete table ip6 {table}\n"));
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))
 }
