@@ -189,9 +189,9 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
 /// The machines on which Caravel's containers may still run during a revert. `machine_by_url` maps
 /// each probed URL to its machine.
 ///
-/// The result is empty if an old API server is running. That is safe, because an old API server
-/// runs in only two cases. Either Caravel never started, or the server's machine has already
-/// received a proof from every other machine.
+/// The result is empty if an old API server is running. Either Caravel then never started, or that
+/// server's machine has finished its revert, for which it needed a proof from every other machine.
+/// In both cases, none of Caravel's containers runs.
 pub fn unproven<'a>(
     machine_by_url: &'a BTreeMap<String, String>,
     api_urls: &[String],
@@ -201,8 +201,9 @@ pub fn unproven<'a>(
     if api_urls.iter().any(|url| has(url, Proof::OldRunning)) {
         return BTreeSet::new();
     }
-    // One proof at any of a machine's URLs suffices. `OldStopped` is not enough, because it says
-    // nothing about Caravel's containers.
+    // One proof at any of a machine's URLs suffices: either Caravel has stopped there, or the old
+    // installation runs there instead. `OldStopped` is not enough, because Caravel may have started
+    // on that machine since.
     let mut machines = BTreeSet::from_iter(machine_by_url.values().map(String::as_str));
     for (url, machine) in machine_by_url {
         if has(url, Proof::CaravelStopped) || has(url, Proof::OldRunning) {
@@ -245,6 +246,7 @@ mod tests {
         let cas = caravel_auth::Authority::create("https://a")
             .unwrap()
             .to_pem();
+        // Any CA with another name than Caravel's cluster CA can stand in for the old CA.
         let old_ca = cas.front_proxy_cert;
         assert!(is_old(&name(&old_ca), &old_ca));
         assert!(is_old("CN=node-1-ca@1700000000", &old_ca));

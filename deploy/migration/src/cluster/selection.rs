@@ -4,7 +4,7 @@
 //!
 //! An object that is dropped is called *replaced*. [`select`] works in these steps:
 //!
-//! 1. It decides whether k3s's Traefik is replaced, which is so unless an object `needs_traefik`.
+//! 1. `needs_traefik` finds the objects that need k3s's Traefik. If none does, Traefik is replaced.
 //! 2. `component_of` finds the objects of each component that Caravel replaces.
 //! 3. `mark_dependents` adds the objects that they own, such as CoreDNS's ReplicaSets and Pods.
 //! 4. `adapt` rewrites the remaining objects where they depend on the old installation.
@@ -22,6 +22,7 @@ use std::path::Path;
 
 pub(crate) const HELM_CHARTS: &str = "helmcharts.helm.cattle.io";
 pub(crate) const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
+/// The annotation in which k3s records the kind of the object that an object was created for.
 const OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 /// The finalizers that are removed from all objects, because only k3s's own controllers would ever
@@ -208,6 +209,7 @@ fn is_of_control_plane(object: &Object) -> bool {
         "clustertrustbundles.certificates.k8s.io" => object
             .text("/spec/signerName")
             .starts_with("kubernetes.io/"),
+        // Such an IPAddress is the API server's record that a Service's cluster IP is allocated.
         "ipaddresses.networking.k8s.io" => object.text("/spec/parentRef/resource") == "services",
         "leases.coordination.k8s.io" => object.label("apiserver.kubernetes.io/identity").is_some(),
         // A mirror pod only represents a static pod, such as kubeadm's etcd.
@@ -247,6 +249,8 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
             }
             _ => false,
         };
+    // The first match decides. Most components are recognized by an API group, a label or a name.
+    // The rest are recognized by the k3s manifest that the object was applied from.
     if group == "helm.cattle.io"
         || object.annotation(OWNER_KIND) == Some("helm.cattle.io/v1, Kind=HelmChart")
     {
@@ -293,12 +297,12 @@ fn needs_traefik(object: &Object) -> bool {
 /// is carried over. Returns whether any entry changed.
 fn mark_dependents(objects: &[Object], components: &mut [Option<Component>]) -> bool {
     let mut by_uid = BTreeMap::new();
-    let mut by_service = BTreeMap::new();
+    let mut replaced_services = BTreeMap::new();
     for (object, component) in objects.iter().zip(components.iter()) {
         if let Some(component) = *component {
             by_uid.insert(object.uid(), component);
             if object.resource == "services" {
-                by_service.insert((object.namespace(), object.name()), component);
+                replaced_services.insert((object.namespace(), object.name()), component);
             }
         }
     }
@@ -308,7 +312,7 @@ fn mark_dependents(objects: &[Object], components: &mut [Option<Component>]) -> 
             continue;
         }
         *component = if object.resource == "endpoints" {
-            by_service
+            replaced_services
                 .get(&(object.namespace(), object.name()))
                 .copied()
         } else {
