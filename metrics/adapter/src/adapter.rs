@@ -4,6 +4,9 @@
 //!
 //! The leader collects the nodes' series every 15 seconds, but only the series that queries have
 //! used. A query that needs other series triggers an extra round of collection, and waits for it.
+//!
+//! A *family* is the series of one namespace with the same name and label names. Applying the rules
+//! to all families yields the `MetricRegistry`, which is the list of metrics.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -129,8 +132,7 @@ impl Adapter {
     }
 
     /// Returns the metrics that currently exist. The result is cached until the source's list of
-    /// *families* changes. A family is the series of one namespace with the same name and label
-    /// names.
+    /// families changes.
     ///
     /// # Errors
     /// Prometheus has not returned its list of series yet.
@@ -191,9 +193,10 @@ impl Adapter {
             // Subscribe before the check below, so that no response in between is missed.
             let node_responded = nodes.node_responded.notified();
             let now = self.clock_ms(Instant::now());
-            // Wants are numbered in order, and `serial` is the highest number among this query's.
-            // Registering may block, because an evaluation on another thread can hold the lock for
-            // a long time.
+            // Each newly wanted series gets the next number. `serial` is the highest number that
+            // this query needs, so a node that has reached `serial` was asked for all the query's
+            // series. Registering may block, because an evaluation on another thread can hold the
+            // lock for a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {

@@ -60,7 +60,8 @@ pub struct MetricRegistry {
 /// the greatest candidate wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate<'a> {
-    /// Whether the family is in the requested namespace or in none, or its rule is not namespaced.
+    /// False if the family is in another namespace and its rule reads only the requested namespace.
+    /// Such a family is the last resort.
     applies: bool,
     rule_index: usize,
     is_in_requested_namespace: bool,
@@ -81,8 +82,10 @@ impl NamespaceMetrics {
     }
 }
 
-/// Returns the metrics that `rules` produce from `families`. `queries` has the `seriesQuery` of
-/// each selector. A family lists the selectors that match it as indexes into `queries`.
+/// Returns the metrics that `rules` produce from `families`.
+///
+/// Each rule selects series with its `seriesQuery`, and `queries` lists the distinct ones. The
+/// queries have been evaluated already: `family.selectors` has the index of each matching query.
 fn apply_rules(rules: &[Rule], queries: &[&str], families: &[Arc<Family>]) -> Sources {
     let mut sources = Sources::new();
     for (rule_index, rule) in rules.iter().enumerate().rev() {
@@ -129,9 +132,9 @@ impl MetricRegistry {
     /// are unchanged.
     pub(crate) fn of_nodes(rules: &Rules, families: &Families, before: Option<&Self>) -> Self {
         let namespaces = families.namespaces().map(|(namespace, listed)| {
-            let known = before.and_then(|before| before.namespaces.get(namespace));
-            let metrics = match known.filter(|known| known.version == listed.version) {
-                Some(known) => known.clone(),
+            let old_metrics = before.and_then(|before| before.namespaces.get(namespace));
+            let metrics = match old_metrics.filter(|old| old.version == listed.version) {
+                Some(unchanged) => unchanged.clone(),
                 None => Arc::new(NamespaceMetrics::new(
                     rules,
                     listed.families(),
@@ -152,7 +155,7 @@ impl MetricRegistry {
     }
 
     /// Looks up a custom metric of one kind in a namespace. Returns its series and rule, and the
-    /// label that holds the objects' names.
+    /// label that holds the objects' names. `kinds` has all kinds that the API server serves.
     pub fn custom(
         &self,
         kinds: &Catalog,
@@ -197,8 +200,8 @@ impl MetricRegistry {
     /// each namespace, the first of them that `is_usable` is a [`Candidate`].
     ///
     /// A family of another namespace may be chosen if the rule is not namespaced, or if `namespace`
-    /// has no family for the metric. This exposes no data, because only the family's name is used.
-    /// The rule's query decides which namespace is read.
+    /// has no family for the metric. That does not expose the other namespace's values. The result
+    /// has only the series' name, and the rule's query decides which namespace is read.
     fn find<'a>(
         &'a self,
         rules: &[Rule],

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! want(shop, [hits_total])                  returns the serial 7
-//! build_request(n1), store_response(n1)     all_nodes_reached(7) is false: n2 is at 6
+//! build_request(n1), store_response(n1)     all_nodes_reached(7) is false: n2 was asked up to 6
 //! build_request(n2), store_response(n2)     all_nodes_reached(7) is true: the query can run
 //! ```
 //!
@@ -36,14 +36,14 @@ pub use wants::TooMany;
 const STALE_MS: u64 = 60_000;
 /// The memory limit for one namespace's values, from all nodes.
 const MAX_NAMESPACE_BYTES: usize = 128 << 20;
-/// The [`Node::families_version`] that makes a node send its list of families again.
+/// A *family* is the series of one namespace that have the same name and the same label names. This
+/// value of [`Node::families_version`] makes a node send its list of families again.
 const NO_FAMILIES: u64 = 0;
 
 #[derive(Debug, Default)]
 pub struct Gathered {
     nodes: HashMap<String, Node>,
-    /// All series that the nodes have, without values. A *family* is the series of one namespace
-    /// that have the same name and the same label names.
+    /// All series that the nodes have, without values, grouped into families.
     pub(crate) families: Families,
     wants: wants::Subscriptions,
     /// The memory in use by namespace: the sum of all nodes' [`Node::bytes`].
@@ -163,7 +163,8 @@ impl Gathered {
         })
     }
 
-    /// Records that a node did not respond. Its earlier values remain valid until they are stale.
+    /// Records that a node did not respond, so that queries stop waiting for `pending`.
+    /// The node's earlier values remain valid until they are stale.
     pub fn missed(&mut self, name: &str, pending: &PendingRequest) {
         // A node that has never responded keeps `None`, so that queries do not wait for it.
         if let Some(node) = self.nodes.get_mut(name)
@@ -187,7 +188,9 @@ impl Gathered {
         node.pods.refresh(cluster, name, now);
         node.serial = Some(pending.serial);
         node.responded_at = now;
-        // A want can be left out in three places: the request, the response, or `store_pod`.
+        // Collect the wants that a limit has cut: those that did not fit into the request, and
+        // those that the node left out of its response. `store_pod` adds those that exceed the
+        // memory limit.
         let omitted_by_node = answer
             .omitted
             .into_iter()
@@ -247,7 +250,7 @@ impl Gathered {
             services: pod.services,
             times: times.collect(),
         });
-        let used = self.bytes.get(&stored_pod.namespace).copied().unwrap_or(0);
+        let used_before = self.bytes.get(&stored_pod.namespace).copied().unwrap_or(0);
         let mut added = 0;
         for reported in pod
             .series
@@ -262,7 +265,7 @@ impl Gathered {
             let namespace = stored_pod.namespace.clone();
             let values_size = size_of::<f64>() * reported.values.len();
             let size = series.size() + values_size + size_of::<StoredSeries>();
-            if used + added + size > MAX_NAMESPACE_BYTES {
+            if used_before + added + size > MAX_NAMESPACE_BYTES {
                 node.omitted.insert(Want {
                     series: series_name,
                     namespace,
@@ -286,7 +289,7 @@ impl Gathered {
         if added > 0 {
             *node.bytes.entry(stored_pod.namespace.clone()).or_default() += added;
             self.bytes
-                .insert(stored_pod.namespace.clone(), used + added);
+                .insert(stored_pod.namespace.clone(), used_before + added);
         }
     }
 }

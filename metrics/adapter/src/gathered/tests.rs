@@ -2,8 +2,8 @@
 //! simulated. Each uses `Windows`, the type in which real nodes store recent samples.
 //!
 //! A *round* sends one request to each node and stores the responses. Nodes send values only for
-//! the *wants*, which are the series that queries have registered. Nodes list all other series as
-//! *families*, without values. Times are milliseconds.
+//! the *wants*, which are the series that queries have registered. Nodes also list the *families*,
+//! the metrics that their pods expose, without values. Times are milliseconds.
 
 use caravel_api::{Catalog, Meta, Selector};
 use caravel_scrape::exposition::{Format, parse};
@@ -265,8 +265,9 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
         world.round(second * 1000);
     }
     assert_eq!(world.query(text, 90_000), "web 10");
-    // The pod is deleted after its scrape at 90 s. The query's range of one minute then covers
-    // fewer and fewer of its samples, until too few are left for a rate.
+    // The pod is deleted after its scrape at 90 s. At 115 s, the query's minute has the samples
+    // from 60 s to 90 s. That rise of 300 is extrapolated by 5 s before and 7.5 s after, which
+    // gives 425 in 60 s. At 140 s, only one sample is left, which is too few for a rate.
     world.inventory.0.clear();
     for (now, expected) in [
         (100_000, "web 10"),
@@ -408,13 +409,16 @@ fn the_default_rules_use_the_declared_metric_types() {
         ("untyped_per_second", Some("10")),
         ("time_count_per_second", Some("10")),
         ("time_p50", Some("1")),
+        // 95% lies nine tenths of the way through the bucket from 1 to 2.
         ("time_p95", Some("1.9")),
         ("idle_p95", Some("0")),
         ("seats_total", Some("7")),
         ("plain_per_second", None),
         ("seats_per_second", None),
         ("open_count_per_second", None),
-        // These names keep the meanings that they had in releases that ignored metric types.
+        // These names keep the meanings that they had in releases that ignored metric types: `hits`
+        // and `time_count` are the last values, `seats` is the rate of the constant `seats_total`,
+        // and `own_per_second` is the pod's own series of that name.
         ("hits", Some("1450")),
         ("time_count", Some("1450")),
         ("seats", Some("0")),
