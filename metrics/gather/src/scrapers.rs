@@ -216,7 +216,7 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
     let mut last_start = Duration::ZERO;
     let mut connection = None;
     // The start of the next regular round. It is kept across extra rounds, which must not move it.
-    let mut planned = None;
+    let mut next_regular_start = None;
     let mut failing = vec![false; shared.gatherer.handlers.len()];
     loop {
         // The phase is this node's offset within the scrape period.
@@ -224,10 +224,11 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
         let next_round = || {
             shared.began + schedule::next(phase, regular_rounds, last_start, shared.began.elapsed())
         };
-        let due = *planned.get_or_insert_with(next_round);
+        let due = *next_regular_start.get_or_insert_with(next_round);
         // This completes when the node has requested an extra round, and both rate limits allow it.
         let requested_by_node = async {
             after_round.push(requests.recv().await?);
+            // Wait for this node's limit, and then for the limit across all nodes.
             sleep_until(earliest_extra).await;
             let _guard = shared.pace.lock().await;
             sleep(EXTRA_INTERVAL_OVERALL).await;
@@ -245,8 +246,9 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
         after_round
             .extend(std::iter::from_fn(|| requests.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
         let began = Instant::now();
-        // The first round times out when the second is due, which is soon. So a dead node, such as
-        // the machine of the previous leader, cannot keep a new leader from serving metrics.
+        // A new leader serves no metrics until every node has answered or failed. One of the nodes
+        // may be dead, such as the previous leader's machine. The first round therefore has a short
+        // time limit, so that such a node fails soon.
         let time_limit = if regular_rounds == 0 {
             schedule::SECOND_ROUND_DELAY
         } else {
@@ -266,9 +268,10 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
             continue;
         }
         last_start = began - shared.began;
-        planned = None;
+        next_regular_start = None;
         regular_rounds = regular_rounds.saturating_add(1);
-        // Metrics are not served until each node has been scraped twice, or has failed.
+        // A rate needs two samples, so metrics are not served until each node has been scraped
+        // twice, or has failed.
         let has_first_endpoint_failed = failing.first() == Some(&true);
         if regular_rounds >= 2 || has_first_endpoint_failed {
             shared.gatherer.progress.stop_waiting_for(&node.name);
@@ -326,7 +329,7 @@ async fn scrape_endpoint(
     let mut idle = connection.take().filter(Connection::is_open);
     let body = handler.request_body(&node.name);
     loop {
-        let used_before = idle.is_some();
+        let is_reused_connection = idle.is_some();
         let mut open = match idle.take() {
             Some(open) => open,
             None => Connection::open(node, &shared.gatherer.dialer)
@@ -348,7 +351,7 @@ async fn scrape_endpoint(
                 .map_err(|error| error.to_string());
             }
             // The connection was closed while it was idle. Retry on a new one.
-            Err(error) if used_before && error.is_broken() => {}
+            Err(error) if is_reused_connection && error.is_broken() => {}
             Err(error) => {
                 *connection = Some(open);
                 return Err(error.to_string());
