@@ -55,6 +55,7 @@ impl Detector {
     /// Creates a detector for a load whose history is unknown.
     pub fn starting_at(sample: f64) -> Self {
         Self {
+            // Two samples are needed, because `observe` excludes the latest one from the peak.
             samples: [sample; 2].into(),
             ..Self::default()
         }
@@ -63,7 +64,8 @@ impl Detector {
     /// Adds a sample. If the sample is a rise, returns the threshold that it exceeds. `margin` is
     /// the smallest rise that matters.
     pub fn observe(&mut self, sample: f64, margin: f64) -> Option<f64> {
-        // Exclude the previous sample from the peak, since the rise may have begun during its tick.
+        // A rise that begins in the middle of a tick is spread over two samples. The first of them
+        // would raise the peak and hide the second, so the peak excludes the previous sample.
         let earlier = self.samples.iter().rev().skip(1);
         let recent_threshold = earlier.copied().fold(0.0, f64::max) * RISE_FACTOR + margin;
         if self.samples.len() == REMEMBERED_TICKS {
@@ -94,8 +96,9 @@ impl Detector {
         }
     }
 
-    /// Decides whether a rise was a burst, `BURST_TICKS` after it began. `threshold` is that of the
-    /// recent peak alone, so that a repeated burst is noticed again. With a margin of 5:
+    /// Decides whether a rise was a burst, `BURST_TICKS` after it began. `threshold` ignores
+    /// `burst_peak`. So a repeated burst is watched although it is not reported, and it is then
+    /// remembered for another hour. With a margin of 5:
     ///
     /// ```text
     /// tick 0     the sample 90 exceeds the threshold 5   the rise is watched
@@ -145,7 +148,8 @@ mod tests {
         // A minute has 120 ticks, of which the first four have load.
         let every_minute = with_pause(&[90.0; 4], 115, 0.0).repeat(100);
         // The columns are the case, the initial load, the samples, and the indexes of the samples
-        // that are rises.
+        // that are rises. The margin is 5. After a burst of 90, a rise must exceed 140, until the
+        // burst is forgotten after 7500 ticks.
         for (case, first, samples, expected) in [
             ("steady", 50.0, &[50.0; 9][..], &[][..]),
             ("noise", 50.0, &[30.0, 70.0, 20.0, 75.0, 95.0], &[]),

@@ -166,7 +166,7 @@ impl Windows {
         mut samples: Samples,
     ) -> Result<(), QuotaError> {
         source.services.truncate(MAX_SERVICES);
-        // This may evict other pages.
+        // This may evict the pages of namespaces that use more of the quota.
         let quota_fit = self.make_room(&source, &samples)?;
         let window = self.by_key.entry(source.key.clone()).or_default();
         let series_before = window.series.len();

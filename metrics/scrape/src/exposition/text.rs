@@ -158,6 +158,7 @@ impl<'a> Parser<'a> {
         page.add(&name, labels, sample).map_err(|BadPage(why)| why)
     }
 
+    /// Parses a timestamp. Only OpenMetrics allows one that is not an integer.
     fn timestamp(&self, token: &[u8]) -> Option<f64> {
         let is_integer = || str::from_utf8(token).is_ok_and(|text| text.parse::<i64>().is_ok());
         number(token).filter(|time| time.is_finite() && (self.open_metrics || is_integer()))
@@ -201,6 +202,7 @@ impl<'a> Parser<'a> {
 
     /// Parses a string up to its closing quote. `what` names the string in error messages.
     fn string(&mut self, what: &dyn std::fmt::Display) -> Result<Cow<'a, str>, String> {
+        // Take everything up to the first quote that no backslash escapes.
         let mut is_escaped = false;
         let text = self.take_while(|byte| {
             let is_inside = is_escaped || byte != b'"';
@@ -227,6 +229,7 @@ impl<'a> Parser<'a> {
         str::from_utf8(word).ok().filter(|word| !word.is_empty())
     }
 
+    /// Skips blanks, and takes everything up to the next blank or the end of the line.
     fn token(&mut self) -> &'a [u8] {
         self.take_while(is_blank);
         self.take_while(|byte| !is_blank(byte) && byte != b'\n')

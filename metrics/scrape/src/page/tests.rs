@@ -84,6 +84,7 @@ fn relabeling_actions() {
         ("labeldrop - c - -", "x1"),
         // The last 8 bytes of the MD5 sum of "web" are 0xc2c984033e06189d, or 669 modulo 1000.
         ("hashmod pod - c -", "x{c=669}1"),
+        // A rule may not change the labels that identify the pod.
         (
             "labelmap - c - pod",
             "line 1: metricRelabelings: changing the label pod is not supported",
@@ -103,9 +104,11 @@ fn a_label_that_conflicts_with_a_target_label_is_renamed_unless_honor_labels_is_
     let page = uncompressed("x{job=\"own\"} 1\ny{job=\"\"} 2\n");
     let exported = "x{exported_job=own,job=j}1 y{job=j}2";
     assert_eq!(outcome(Some(&monitored), &page), exported);
+    // Now the page's value of `job` wins. The empty value removes the label from `y`.
     monitored.honor_labels = true;
     assert_eq!(outcome(Some(&monitored), &page), "x{job=own}1 y2");
     // Without a monitor, `service` is still a target label, because a Service selects the pod.
+    // The page already has `exported_service`, so the prefix is added twice.
     assert_eq!(
         outcome(
             None,
@@ -136,7 +139,8 @@ fn limits_count_only_the_series_that_relabeling_keeps() {
         body_bytes: 0,
     };
     for (limits, expected) in [
-        // The page just fits these limits. Each later row lowers one of them by 1.
+        // The page just fits these limits. Its series has 4 labels, because `__name__`, `namespace`
+        // and `pod` count too. Each later row lowers one limit by 1, and 0 means no limit.
         (
             Limits {
                 labels: 4,

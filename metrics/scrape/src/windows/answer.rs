@@ -96,8 +96,8 @@ impl Windows {
     }
 
     /// Returns a window's series that are in `included`. If the endpoint is no longer scraped, each
-    /// series gets a final staleness marker, as in Prometheus. The endpoint's gauges then disappear
-    /// at once, and its rates fade as the samples leave the query's range.
+    /// series ends with a staleness marker, as in Prometheus. A query for the current value then
+    /// finds nothing, but a `rate` still uses the earlier samples that are in its time range.
     fn copy_values(
         &self,
         window: &Window,
@@ -126,6 +126,7 @@ impl Windows {
             .collect();
         let staleness_marker_age = window.ended.then_some(0);
         let ages = ages.skip(expired).chain(staleness_marker_age);
+        // Leave out a window that has no included series, or whose scrapes have all expired.
         let has_values = !series.is_empty() && expired < window.times.len();
         has_values.then(|| PodSeries {
             namespace: window.source.namespace.clone(),
@@ -171,11 +172,11 @@ impl Windows {
             }
         }
         let mut demands = Demands::new();
-        for (((namespace, name), labels), selectors) in families {
+        for (((namespace, name), labels), selector_indexes) in families {
             let family = Family {
                 name: name.to_owned(),
                 labels: labels.into_iter().map(str::to_owned).collect(),
-                selectors: selectors.into_iter().collect(),
+                selectors: selector_indexes.into_iter().collect(),
                 namespace: namespace.to_owned(),
             };
             let size = family.size();
@@ -185,8 +186,9 @@ impl Windows {
         fitting
     }
 
-    /// Whether `selector` matches a series, together with the labels of its pod. Several Services
-    /// may select the pod, and it suffices if one of them matches as the label `service`.
+    /// Whether `selector` matches a series, together with the labels of its pod. A series without a
+    /// label `service` of its own takes that label from a Service that selects the pod. If there
+    /// are several such Services, each is tried, and one match suffices.
     fn is_selected(
         &self,
         selector: &Selector,

@@ -15,8 +15,8 @@ use super::{PageIdentity, Windows};
 use crate::{Samples, Series};
 
 pub(super) const MAX_PER_NODE: usize = 100_000;
-/// The limit for one pod, across all its pages. It includes series that have vanished but are still
-/// in a window.
+/// The limit for one pod, across all its pages. It includes series that a page no longer reports,
+/// but that are still in its window.
 pub(super) const MAX_PER_POD: usize = 50_000;
 /// A series costs 1, plus 1 for each multiple of this many bytes in its name and labels.
 const BYTES_PER_COST: usize = 512;

@@ -85,13 +85,14 @@ fn values_are_aligned_with_their_times() {
     let answer = windows.answer(&request_for("x", "shop"), 170_000);
     let pod_a = answer.pods.iter().find(|one| one.pod == "a").unwrap();
     assert_eq!(pod_a.ages_ms, [139_000, 0]);
-    // Pod `a` is no longer scraped. Its samples are kept for rates until they leave the window, and
-    // are followed by a staleness marker.
+    // Pod `a` is no longer scraped, but its samples are kept for rates until they leave the window.
+    // The answer has the scrapes at 31 s and 170 s, and then a `MISSING` value of age 0, which
+    // marks the end of the series.
     windows.retain(|key| key == "b", 170_000);
     let ended = &windows.answer(&request_for("z", "shop"), 175_000).pods[0];
     assert_eq!(ended.ages_ms, [144_000, 5_000, 0]);
     assert!(is_missing(ended.series[0].values[2]));
-    // The newest scrape, at 170 s, has now left the window too.
+    // The newest scrape of either pod, at 170 s, has now left the window, so both pods are dropped.
     windows.retain(|key| key == "b", 320_001);
     assert!(windows.by_key.is_empty());
 }
@@ -147,7 +148,7 @@ fn the_list_of_families_is_sent_only_when_it_has_changed() {
     windows
         .record(source, 30_000, samples("x{code=\"1\"} 3\ny 1\n"))
         .unwrap();
-    // The series `y` is new, so the whole list is sent.
+    // The series `y` is new, so the whole list is sent: the two families of `x`, and that of `y`.
     assert_eq!(windows.answer(&request, 30_000).families.len(), 3);
 }
 
@@ -197,7 +198,7 @@ fn a_pods_series_quota_counts_label_size_and_series_from_earlier_scrapes() {
             .unwrap();
         assert!(windows.by_key["a/p"].cost <= quota::MAX_PER_POD);
     }
-    // A second endpoint of the same pod shares the pod's quota.
+    // The pod's quota also applies to its second endpoint, whose 7000 series count as 56,000.
     let second = PageIdentity {
         key: "second".into(),
         ..pod_in("a", "p")
