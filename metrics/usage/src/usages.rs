@@ -143,13 +143,17 @@ struct Pod {
 }
 
 impl Pod {
-    /// Builds the pod's state after a scrape. `since_scrape` is the time since the previous scrape.
+    /// Builds the pod's state after a scrape. `points` has the new sample of each container.
+    /// `since_scrape` is the time since the previous scrape, as a `Gap`: a lower and an upper
+    /// bound.
     fn next(
         previous: Option<&Self>,
         points: &PodPoints<'_>,
         answer: &Answer,
         since_scrape: Option<Gap>,
     ) -> Self {
+        // The pod's last sample normally came with the previous scrape. If it came with a rise
+        // instead, ignore a scrape that follows too soon, and otherwise measure from the rise.
         let mut since_sample = since_scrape;
         if let Some(previous) = previous
             && let Some(reported) = previous.rise_reported
@@ -157,7 +161,7 @@ impl Pod {
             if answer.sent_at < reported + RISE_HOLD_TIME {
                 return previous.clone();
             }
-            // The pod's last sample came with the rise, so the gap counts from that report.
+            // The node took the sample up to `MAX_TRANSIT_TIME` before its report arrived.
             since_sample = Some(Gap {
                 min: answer.sent_at - reported,
                 max: answer.received_at - reported + MAX_TRANSIT_TIME,
@@ -215,6 +219,7 @@ fn next_series(previous: Option<&Series>, gap: Option<Gap>, point: Point) -> Ser
 #[derive(Clone, Debug)]
 struct Container {
     name: Box<str>,
+    /// The container's last sample, and the usage computed from its samples.
     series: Series,
 }
 
@@ -394,8 +399,11 @@ mod tests {
             (window.node().map(|node| node.cpu_nanos / 1_000_000), pod)
         };
         let some = |text: &str| Some(text.to_owned());
+        // A rate needs two scrapes. `x` then has used 1 CPU second in 10 s, which is 100
+        // millicores.
         assert_eq!(scrape(100, &[("x", 1.0)]).await, (None, None));
         assert_eq!(scrape(110, &[("x", 2.0)]).await, (Some(250), some("x=100")));
+        // The new container `y` has no rate yet, so the whole pod has none.
         let both = [("x", 3.0), ("y", 1.0)];
         assert_eq!(scrape(120, &both).await, (Some(250), None));
         let both = [("x", 3.0), ("y", 6.0)];
