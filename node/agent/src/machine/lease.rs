@@ -1,8 +1,8 @@
 //! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s. An idle node sends nothing
 //! else.
 //!
-//! A *fenced* pod has opted in to run only while the node keeps renewing its Lease. With such pods,
-//! renewals are more frequent, and each one extends their deadlines.
+//! A *fenced* pod has opted in to run only while the node keeps renewing its Lease. It is killed at
+//! a deadline, which each renewal extends. With such pods, renewals are more frequent.
 //!
 //! The renewer has its own thread and its own connection, so a node that is busy with pods stays
 //! Ready. Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
@@ -69,12 +69,10 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // Registration fails on a machine whose disk was cloned from a running node. Waiting for
-        // the registration keeps such a clone from renewing the original's Lease. A node with
-        // running fenced pods does not wait, because it must renew immediately. It cannot be a
-        // clone, since no deadline survives a boot.
-        //
-        // `time_left` is the time until the last of the fenced pods' deadlines.
+        // A machine whose disk was cloned from a running node must not renew the original's Lease.
+        // Registration fails on such a clone, so wait for the registration first. A node skips the
+        // wait if a fenced pod's deadline is still ahead (`time_left`), because the pod needs a
+        // renewal at once. Such a node is no clone: a clone has booted, which voids all deadlines.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -84,10 +82,10 @@ impl Renewer {
         let api = Api::connect(self.connector.clone(), Transport::Exclusive).await;
         let mut failures: u32 = 0;
         let mut period = self.period;
-        let mut last = None;
+        let mut last_lease = None;
         let mut warned_at = None;
         loop {
-            if let Some(lease) = self.try_renew(&api, last.as_ref(), failures).await {
+            if let Some(lease) = self.try_renew(&api, last_lease.as_ref(), failures).await {
                 // An API server that is configured with a shorter node grace period lowers the
                 // Lease's duration. Renew at least four times within the stored duration.
                 let spec = lease.spec.as_ref();
@@ -97,7 +95,7 @@ impl Renewer {
                 let duration = Duration::from_secs(seconds.max(1).unsigned_abs().into());
                 period = self.period.min(duration / 4);
                 failures = 0;
-                last = Some(lease);
+                last_lease = Some(lease);
             } else {
                 failures = failures.saturating_add(1);
             }
@@ -109,7 +107,8 @@ impl Renewer {
                 // There are no fenced pods.
                 pause(period, failures)
             } else if self.ledger.time_left().is_zero() {
-                // All deadlines have passed. Pause for at most the shorter period of fencing.
+                // All deadlines have passed. `settings().period()` is the renewal period for a node
+                // with fenced pods, and limits the pause.
                 pause(period, failures).min(self.ledger.settings().period())
             } else {
                 // A renewal can still save a pod, so the back-off also stops growing at 400 ms.
@@ -148,8 +147,8 @@ impl Renewer {
         } else {
             self.enforcer.ensure().await.map(Some)
         };
-        // If the task that reports NotReady is down, the only way to show the failure is to let the
-        // Lease expire.
+        // If a component that reports the node's status is down, the node cannot report NotReady.
+        // So stop renewing: the control plane marks the node as unhealthy when the Lease expires.
         if let Some(name) = failed_reporter(&self.statuses) {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
@@ -319,6 +318,7 @@ mod tests {
     #[test]
     fn a_failed_renewal_is_retried_long_before_the_lease_expires() {
         let period = Duration::from_secs(10);
+        // The pause, in milliseconds, doubles with each failure up to the limit of `RETRY`.
         for (failures, expected) in [
             (0, 10_000),
             (1, 200),

@@ -54,10 +54,11 @@ async fn follow(inputs: ImageFiles) -> Infallible {
     // Without inotify, the loop only polls.
     let notifier = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let notifier = notifier.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
-    let (mut loaded_version, mut imported_listing) = (None, None);
+    let (mut loaded_version, mut listing_at_last_import) = (None, None);
     // A `Warning` is shown to the administrator until it is dropped.
     let mut registries_warning = None;
-    // Whether `registries.yaml` names a missing file. If so, it is loaded again in every round.
+    // Whether `registries.yaml` names a missing file, such as a certificate. If so, it is loaded
+    // again in every round, to notice when that file appears.
     let mut names_missing_file = false;
     let mut archive_warnings = Vec::new();
     loop {
@@ -71,7 +72,8 @@ async fn follow(inputs: ImageFiles) -> Infallible {
         let has_changed = loaded_version != current_version;
         if has_changed || names_missing_file {
             if !has_changed {
-                // This round is the retry. A successful load decides whether another is needed.
+                // This load is only a retry. If it fails, stop retrying, or the same error would be
+                // reported in every round. If it succeeds, the flag is set anew below.
                 names_missing_file = false;
             }
             loaded_version = current_version;
@@ -93,11 +95,11 @@ async fn follow(inputs: ImageFiles) -> Infallible {
                 }
             }
         }
-        // Step 3: import the archives if any has changed, or if image sharing between nodes was
-        // turned on or off.
+        // Step 3: import the archives if any has changed. A change of the setting that shares
+        // images between nodes counts too, because the import prepares the images for sharing.
         let current_listing = Some((listing(&directories), images.is_sharing()));
-        if imported_listing != current_listing {
-            imported_listing = current_listing;
+        if listing_at_last_import != current_listing {
+            listing_at_last_import = current_listing;
             let failed = import(&images, &directories).await;
             archive_warnings.clear();
             archive_warnings.extend(failed);

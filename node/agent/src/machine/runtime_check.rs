@@ -19,7 +19,8 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The minimum time between a successful trial and the next. Without it, a pod whose container can
 /// never start would cause a trial at each attempt.
 const COOLDOWN: Duration = Duration::from_secs(60);
-/// The consecutive failures after which a node that has run containers becomes NotReady. A brief lack of memory or PIDs is tolerated.
+/// The consecutive failures after which a node that has run containers becomes NotReady. A brief
+/// lack of memory or PIDs is tolerated.
 const FAILURE_THRESHOLD: usize = 3;
 
 #[derive(Clone)]
@@ -29,7 +30,7 @@ pub(crate) struct RuntimeCheck {
     pub health: watch::Sender<Health>,
     /// Notified when a pod's container fails to start.
     pub start_failed: Arc<Notify>,
-    /// Becomes true when start-up may continue.
+    /// The daemon's start-up waits until this is true. It stays true if `run` is restarted.
     pub checked: watch::Sender<bool>,
 }
 
@@ -43,8 +44,9 @@ impl RuntimeCheck {
         if has_sandboxes {
             self.checked.send_replace(true);
         }
-        // A node that is known to run containers tolerates a few failures. Any other node is
-        // NotReady after the first failure.
+        // `checked` is true here if the node has sandboxes, or if `run` was restarted after a
+        // trial. Unless a runtime problem is already reported, such a node counts as able to run
+        // containers, and tolerates a few failures. Any other node is NotReady after one failure.
         let has_run_containers =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
         let mut failures_to_not_ready = if has_run_containers {
@@ -68,6 +70,7 @@ impl RuntimeCheck {
             };
             health::report(&self.health, Part::Runtime, reported);
             self.checked.send_replace(true);
+            // After a success, no trial is needed until a pod's container fails to start.
             if failures == 0 {
                 tokio::time::sleep(COOLDOWN).await;
                 self.start_failed.notified().await;
@@ -86,7 +89,8 @@ async fn run_trial(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String>
     // mounting a root file system.
     let is_external = caravel_host::blocking(|| handler::default(runtimes_dir)).is_some();
     let problem = match runtime.trial(is_external).await {
-        // A full disk is reported as DiskPressure instead. NotReady would also remove the running pods from their Services.
+        // A full disk is reported as DiskPressure instead. NotReady would also remove the running
+        // pods from their Services.
         Ok(()) | Err(TrialError::DiskFull(_)) => None,
         Err(error) => Some(format!(
             "container runtime is down: {error}; {}",

@@ -51,7 +51,8 @@ pub(crate) struct GracefulShutdown {
 impl GracefulShutdown {
     /// Waits for the machine's shutdown, and returns when the pods have stopped.
     pub async fn run(self) {
-        // Whoever requests the shutdown waits for this lock, and so for the pods to stop.
+        // Hold this lock until the pods have stopped. The code that requests the shutdown then
+        // tries to take the same lock, which makes it wait for the pods.
         let _pending = self.drain.pending.lock().await;
         self.drain.requested.cancelled().await;
         self.stop_pods(self.drain.grace).await;
@@ -153,9 +154,10 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
         .unwrap_or(0)
 }
 
-/// Returns the grace period for the next priority group. `wanted` has the seconds that each
-/// remaining group wants, and `left` is the remaining budget. The next group gets the budget minus
-/// what the later groups want, but at least an equal share, and never more than it wants.
+/// Returns the grace period for the next priority group, in seconds. `wanted` has the longest grace
+/// period of the running pods in each remaining group, starting with the next group. `left` is the
+/// remaining budget. The next group gets the budget minus what the later groups want, but at least
+/// an equal share, and never more than it wants.
 ///
 /// ```text
 /// left   wanted         result
@@ -170,6 +172,7 @@ fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
     let reserved = later
         .iter()
         .fold(0i64, |sum, seconds| sum.saturating_add(*seconds));
+    // A later group that wants no time does not count when the budget is shared equally.
     let groups = 1 + later.iter().filter(|seconds| **seconds > 0).count();
     let equal = left / i64::try_from(groups).unwrap_or(i64::MAX);
     left.saturating_sub(reserved).max(equal).min(*first)
@@ -213,6 +216,7 @@ mod tests {
             (90, &[3600], 90),
             (90, &[30, 30, 30], 30),
             (90, &[3600, 10], 80),
+            // The middle group wants no time, so only two groups share the 90 s.
             (90, &[3600, 0, 3600], 45),
             (90, &[i64::MAX, i64::MAX, i64::MAX], 30),
             (0, &[30, 30], 0),
@@ -230,6 +234,7 @@ mod tests {
         for (owner, policy, fails) in [
             (Some(("apps/v1", "ReplicaSet")), "Always", true),
             (Some(("batch/v1", "Job")), "OnFailure", true),
+            // Neither a DaemonSet nor a custom kind counts as a controller that replaces pods.
             (Some(("apps/v1", "DaemonSet")), "Always", false),
             (Some(("example.com/v1", "StatefulSet")), "Always", false),
             (None, "Always", false),

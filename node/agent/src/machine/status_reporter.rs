@@ -104,16 +104,17 @@ impl Tracker {
         }
     }
 
-    /// Replaces `node` with the version from the watch cache, if that is more current. Each version
-    /// is adopted at most once.
+    /// Replaces `node` with the version from the watch cache, unless the cache may be lagging
+    /// behind this task's last write. Each version is adopted at most once.
     fn adopt_if_current(&mut self, cached: Arc<Node>) {
         if let Some(adopted) = &self.last_adopted
             && Arc::ptr_eq(adopted, &cached)
         {
             return;
         }
-        // A version that is still older a whole `PERIOD` after the last write is current too,
-        // because the datastore was then restored from a backup.
+        // Normally only a higher revision is newer. But restoring the datastore from a backup can
+        // lower the revision. So once the cache has had a whole `PERIOD` to catch up with the last
+        // write, its version is trusted whatever its revision.
         if revision(&cached) > revision(&self.node) || self.written_at.elapsed() >= PERIOD {
             self.node = (*cached).clone();
             self.last_adopted = Some(cached);
@@ -159,7 +160,7 @@ impl StatusReporter {
         let mut tracker = Tracker::new(node);
         let mut device_counts = self.devices.counts();
         loop {
-            // The supervisor reports a stall if this guard is held for too long.
+            // If this guard is held too long, the daemon's supervisor reports the task as stuck.
             let stall_guard = caravel_supervisor::busy();
             device_counts.mark_unchanged();
             let observed = self.observe().await;
@@ -171,7 +172,8 @@ impl StatusReporter {
                 tracker.adopt_if_current(cached);
             }
 
-            // A Node that has left the cache is probably deleted, which a write confirms with 404.
+            // A Node that has left the cache is probably deleted. Write anyway: if that fails with
+            // 404, the Node is registered again.
             if has_left_cache || self.needs_write(&tracker, &observed) {
                 match Box::pin(self.write(&tracker.node, &observed)).await {
                     Ok(response) => tracker.record_write(response, observed),
@@ -229,8 +231,8 @@ impl StatusReporter {
     }
 
     async fn observe(&mut self) -> Observed {
-        let store = self.images.clone();
-        let images = spawn_blocking(move || store.list_for_status()).await;
+        let image_store = self.images.clone();
+        let images = spawn_blocking(move || image_store.list_for_status()).await;
         let machine = blocking(|| self.machine.read(&self.config.kubelet_dir));
         let health = self.health.borrow_and_update().clone();
         let devices = self.devices.counts().borrow().clone();

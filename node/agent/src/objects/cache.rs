@@ -88,8 +88,8 @@ impl ObjectCache {
     pub fn new(api: Api, offline: OfflineMode) -> Self {
         Self {
             api,
-            // On standby, the offline cache is a fallback. When it is active, `api` already reads
-            // from it.
+            // In the mode `Standby`, `api` talks to the API servers, and the offline cache is the
+            // fallback. In the mode `Active`, `api` itself reads from that cache.
             offline_cache: match offline {
                 OfflineMode::Standby(cache) => Some(cache),
                 OfflineMode::Disabled | OfflineMode::Active(_) => None,
@@ -102,8 +102,8 @@ impl ObjectCache {
     }
 
     /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and
-    /// fails only the volumes that need it. The caller must then retry by itself, because
-    /// [`Self::stale`] does not report the failure. It stays false until the object changes again.
+    /// fails only the volumes that need it. The caller must then retry by itself:
+    /// [`Self::stale`] is false after a failed read too, until the object changes again.
     pub async fn of_volumes(&self, pod: &Pod) -> FetchedObjects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
@@ -111,8 +111,8 @@ impl ObjectCache {
         let watched_keys = keys_to_watch(pod, &needs);
         self.watches.hold(&self.api, uid, &watched_keys);
         for key in &watched_keys {
-            // Record the revision that the pod's volumes will reflect. The read below returns at
-            // least the newest revision that the watch has seen.
+            // A pod is stale if the watch has seen a newer revision than the one recorded here. The
+            // read below returns at least the newest revision that the watch has seen so far.
             self.watches.record_used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
@@ -134,8 +134,8 @@ impl ObjectCache {
             futures::future::join_all(tokens)
         );
         for key in &watched_keys {
-            // The read may be ahead of the watch. Record its revision, so that the pod does not
-            // become stale when the watch catches up.
+            // The read may have returned a revision that the watch has not seen yet. Record that
+            // revision, or its arrival on the watch would make the pod stale for no reason.
             if let Some(revision) = revision_of(&objects, key) {
                 self.watches.record_used(uid, key, revision);
             }
@@ -413,6 +413,8 @@ where
         Ok(object) => Ok((name, Some(Arc::new(object)))),
         Err(error) if code(&error) == Some(404) => Ok((name, None)),
         Err(error) => {
+            // `cache.0` is the lookup function. It returns `None` if it knows nothing of the
+            // object.
             if is_outage(&error)
                 && let Some(cache) = fallback.cache
                 && let Some(cached) = cache.0(K::URL_PATH_SEGMENT, namespace, &name)

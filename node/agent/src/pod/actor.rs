@@ -69,8 +69,9 @@ mod view;
 /// Status writes are limited by a token bucket, which gains a token at this interval and holds up to `BURST`.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
-/// How long an unready status is held back after a container's image is changed. The kubelet
-/// replaces the container within one sync, so its pods do not turn unready either.
+/// How long an unready status is held back after a container's image is changed. The pod is briefly
+/// unready while the container is replaced. The kubelet does not report that gap, because it
+/// replaces the container within one sync. This delay hides the gap in the same way.
 const UNREADY_HOLD: SignedDuration = SignedDuration::from_secs(2);
 const VOLUME_REFRESH_RETRY: Duration = Duration::from_secs(60);
 /// The actor syncs at least this often, in case a notification was lost.
@@ -304,6 +305,7 @@ impl Actor {
         let uid = self.uid().to_owned();
         let volumes_outdated = self.executors.volumes.changes(&uid);
         let mut stop_requests = self.node.stop_requests.subscribe();
+        // This channel has the error, if any, of the node's latest attempt to renew its Lease.
         let mut lease_renewals = self.executors.fencing.attempts();
         let mut health_changes = self.node.health.clone();
         let mut network_changes = self.executors.network.changes();
@@ -327,6 +329,7 @@ impl Actor {
             // 1. Update the observed state.
             self.inspect().await;
             let now = caravel_api::time::now_micro();
+            // Track the progress of a `RestartAllContainers` rule.
             super::plan::restart_all::observe(&self.pod, &mut self.observed, now);
             self.observed.has_prepared_claims = self.executors.sandboxes.has_prepared_claims(&uid);
             let stop_request = stop_requests.borrow_and_update().get(&uid).cloned();
@@ -415,17 +418,18 @@ impl Actor {
 
     /// Returns when to sync next if nothing else happens. `sync_at` is the earliest time that the plan or the status has requested.
     fn next_sync_time(&self, sync_at: Option<Timestamp>, now: Timestamp) -> Instant {
-        let base = Instant::now();
-        let mut next_sync = base + RESYNC_PERIOD;
+        let instant_now = Instant::now();
+        let mut next_sync = instant_now + RESYNC_PERIOD;
         if let Some(at) = sync_at {
             let wait = Duration::try_from(at.duration_since(now)).unwrap_or_default();
-            next_sync = next_sync.min(base + wait + Duration::from_millis(5));
+            next_sync = next_sync.min(instant_now + wait + Duration::from_millis(5));
         }
-        if let Some(at) = self.refresh_at.filter(|at| *at > base) {
+        if let Some(at) = self.refresh_at.filter(|at| *at > instant_now) {
             next_sync = next_sync.min(at);
         }
-        // From this time, the watched Pod counts as the API server's current state.
-        if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
+        // The Pod from the watch may be older than the last status write, and is then ignored for a
+        // while. Sync when that time ends, to check whether the status must be written again.
+        if let Some(at) = self.reported.trusted_at().filter(|at| *at > instant_now) {
             next_sync = next_sync.min(at);
         }
         // If the current status is not written yet, sync when the next token is available.
@@ -436,7 +440,7 @@ impl Actor {
         {
             next_sync = next_sync.min(self.token_at + WRITE_EVERY);
         }
-        next_sync.max(base + Duration::from_millis(1))
+        next_sync.max(instant_now + Duration::from_millis(1))
     }
 
     /// The container with this name, including the limits that it inherits from the pod.
@@ -452,7 +456,8 @@ impl Actor {
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
         let new = status(&self.pod, &self.observed, self.last_status.as_ref(), now);
         self.refill_tokens();
-        // A status that the API server lacks is written, unless `UNREADY_HOLD` holds it back.
+        // A status that the API server lacks is written, unless `UNREADY_HOLD` holds it back. The
+        // write also waits for the previous write, for a token, and until the node can report.
         let is_node_ready = self.node.health.borrow().is_ready();
         self.observed.is_status_written =
             self.reported

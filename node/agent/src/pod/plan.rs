@@ -103,6 +103,7 @@ pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> 
         return plan_termination(pod, spec, observed, now);
     }
     // A *suspended* pod is stopped for now, as for a reboot, and runs again later.
+    // `is_restarting_all` means that a `RestartAllContainers` rule is killing the containers.
     if observed.suspended.is_some() || observed.is_restarting_all {
         return stop_all(pod, spec, observed, now);
     }
@@ -258,8 +259,8 @@ fn plan_container(
     let (restart_count, consecutive_restarts) = match last {
         None => (restart_count_from_status(pod, name), 0),
         Some(last) => {
-            // An init container runs again if its last attempt was in an earlier sandbox, unless
-            // the restart policy is Never.
+            // Even a successful init container runs again after `RestartAllContainers`. It also
+            // runs again in a new sandbox, unless the restart policy is Never.
             let initializes_again =
                 role == Role::Init && !order::counts_for_initialization(spec, last);
             if !initializes_again && !restarts(spec, container, role, last) {
@@ -279,6 +280,7 @@ fn plan_container(
                     return;
                 }
                 Some(next) => (last.restart_count + 1, next.consecutive_restarts),
+                // The last attempt has not exited.
                 None => return,
             }
         }
@@ -334,6 +336,8 @@ fn step_for_running(
             after: Vec::new(),
         }));
     }
+    // If the hook has not succeeded, and this run of the daemon has not started it, then a restart
+    // of the daemon has interrupted it.
     let is_hook_interrupted = matches!(attempt.state, ContainerState::Running(_))
         && observed.awaits_hook(&attempt.id)
         && !observed.hooks_begun.contains(&attempt.id);
@@ -373,7 +377,7 @@ fn remaining_grace(pod: &Pod, observed: &Observed, now: Timestamp) -> i64 {
 /// get their signal last.
 fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
     let remaining = remaining_grace(pod, observed, now);
-    let resumes = observed.suspended.is_some() && !is_terminating(pod, observed, now);
+    let will_resume = observed.suspended.is_some() && !is_terminating(pod, observed, now);
     let mut steps = Vec::new();
     for (container, attempt) in observed
         .attempts
@@ -397,14 +401,14 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
             .kill_requests
             .get(&attempt.id)
             .and_then(|request| request.grace);
-        // `interrupts_work` is true if the container must run again after the suspension even if it
-        // exits with 0, because its interrupted work would otherwise count as finished.
+        // A container that is stopped for a suspension may exit with 0, and its unfinished work
+        // would then count as done. `interrupts_work` picks such containers, so that they restart.
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
             grace: kill_grace.map_or(remaining, |kill_grace| kill_grace.min(remaining)),
             message: format!("Stopping container {container}"),
-            restarts: resumes && kill::interrupts_work(spec, container),
+            restarts: will_resume && kill::interrupts_work(spec, container),
             after,
         }));
     }
@@ -437,8 +441,8 @@ fn plan_termination(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timesta
         // machine's full disk and need the space that the cleanup frees.
         let evicted = (observed.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
-        // A pod without an API object has no status to write. For such a pod and for an evicted
-        // one, the cleanup itself unprepares the claims.
+        // A pod without an API object does not wait either, because it has no status to write. A
+        // pod that does not wait skips `Unprepare`, and the cleanup unprepares its DRA claims.
         let awaits_final_status = !observed.is_object_deleted && !evicted;
         if observed.has_prepared_claims && awaits_final_status {
             if !observed.unprepare_started {
@@ -506,7 +510,8 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
 }
 
 /// The restart count for a container of which the runtime has no attempt. After a reboot, the count
-/// continues from the pod's status.
+/// continues from the pod's status: a container that has an ID there has run before, so its next
+/// start is one more restart.
 fn restart_count_from_status(pod: &Pod, container: &str) -> u32 {
     let status = pod.status.as_ref();
     let all = status.into_iter().flat_map(|status| {

@@ -40,7 +40,8 @@ pub(super) fn recover(
         recover_sandbox(&mut observed, pod, sandbox);
     }
     add_attempts_from_runtime(&mut observed, pod, containers, now);
-    // The status of a finished pod of which the runtime has no records is left as it is.
+    // If the pod has finished and the runtime has no records of it, no attempts are rebuilt. The
+    // pod's stored status then stays as it is.
     let is_final = caravel_pod::status::is_terminal(pod) && observed.attempts.is_empty();
     if !is_final {
         add_attempts_from_status(&mut observed, pod, sandbox, now);
@@ -73,6 +74,8 @@ fn recover_sandbox(observed: &mut Observed, pod: &Pod, sandbox: &Sandbox) {
     // have been resized, all cgroup values are therefore written again.
     let may_be_resized = caravel_pod::resize::may_be_resized(pod);
     observed.resize.are_cgroups_unknown = may_be_resized;
+    // `pod_level` is the `spec.resources` that the cgroup reflects. During a resize, the spec has
+    // the wanted values, and only the status has the applied ones.
     observed.resize.pod_level = if may_be_resized {
         status.and_then(|status| status.resources.clone())
     } else {
@@ -156,6 +159,7 @@ fn add_attempts_from_status(
 /// the case after 305 s.
 fn has_outlived(probe: &Probe, seconds: i64) -> bool {
     let field = |value: Option<i32>, default| i64::from(value.unwrap_or(default));
+    // A try that runs into its timeout delays the next one, so the longer of the two times counts.
     let period = field(probe.period_seconds, 10).max(field(probe.timeout_seconds, 1));
     seconds > field(probe.initial_delay_seconds, 0) + period * field(probe.failure_threshold, 3)
 }
@@ -190,8 +194,9 @@ fn attempt_from_runtime(record: &RuntimeContainer, now: Timestamp) -> Attempt {
         image_id: text(label::IMAGE_ID),
         // The image name as the spec wrote it, before normalization.
         requested_image: text(label::REQUESTED_IMAGE),
-        // An exited container is recorded as `Creating`, which makes the pod's task query its state
-        // at once. An exit during the daemon's downtime is then handled like any other exit.
+        // The container may have exited while the daemon was down, so that nothing has handled the
+        // exit. An exited container therefore gets the state `Creating`. The pod's task then asks
+        // the runtime for the real state at once, and handles the exit like any other.
         state: match record.state.is_running() {
             true => record.state.clone(),
             false => ContainerState::Creating,
@@ -259,14 +264,14 @@ fn attempts_from_status(
         }
     };
     let restart_count = u32::try_from(status.restart_count).unwrap_or(0);
-    let last = status
+    let last_state = status
         .last_state
         .as_ref()
         .and_then(|state| state.terminated.as_ref());
-    let last_id = last.and_then(|terminated| id_of(&terminated.container_id));
-    if last_id == Some(id) {
+    let last_state_id = last_state.and_then(|terminated| id_of(&terminated.container_id));
+    if last_state_id == Some(id) {
         // The container is waiting to restart, so `lastState` describes its latest attempt.
-        return vec![attempt(id, restart_count, last)];
+        return vec![attempt(id, restart_count, last_state)];
     }
     // Otherwise, `state` describes the latest attempt, and `lastState` the one before it.
     let current = attempt(
@@ -274,9 +279,9 @@ fn attempts_from_status(
         restart_count,
         state.and_then(|state| state.terminated.as_ref()),
     );
-    match last_id {
-        Some(last_id) if restart_count > 0 => {
-            vec![attempt(last_id, restart_count - 1, last), current]
+    match last_state_id {
+        Some(previous_id) if restart_count > 0 => {
+            vec![attempt(previous_id, restart_count - 1, last_state), current]
         }
         _ => vec![current],
     }

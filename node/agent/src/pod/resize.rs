@@ -3,10 +3,10 @@
 //!
 //! 1. The containers whose resize policy requires a restart are stopped (`needs_restart`).
 //! 2. Once they have exited (`is_due`), `plan_change` collects the new values and `apply` writes them.
-//! 3. Containers may start again. Until then, `blocks_starts` holds them back.
+//! 3. Containers may start again. During steps 1 and 2, `blocks_starts` holds them back.
 //!
-//! Each `spec` here has the resources that the node has allocated to the pod. `observed.resize` has
-//! those that the cgroups currently enforce.
+//! Each `spec` here has the resources that the node has allocated to the pod. `observed` is the
+//! pod's actual state, and `observed.resize` has the resources that its cgroups now enforce.
 
 use caravel_pod::resize::changed as differing_resources;
 use caravel_pod::spec::containers;
@@ -38,7 +38,8 @@ pub(super) fn cpu_and_memory(resources: &Resources) -> Resources {
     }
 }
 
-/// The running containers, each with its current run.
+/// The running containers, each with its latest `Attempt`. An attempt is one run of a container,
+/// from its start to its exit, and has the container ID.
 fn running<'a>(
     spec: &'a PodSpec,
     observed: &'a Observed,
@@ -100,7 +101,8 @@ pub(super) fn reported(
     resources
 }
 
-/// Whether any cgroup differs from the allocation.
+/// Whether the cgroups lag behind the allocation: in the settings of the pod's cgroup, in the
+/// pod-level `spec.resources`, or in the resources of a running container.
 pub(super) fn is_in_progress(spec: &PodSpec, observed: &Observed) -> bool {
     let Some(pod_cgroup) = &observed.resize.pod else {
         return false;
@@ -131,9 +133,9 @@ pub(super) fn is_due(spec: &PodSpec, observed: &Observed) -> bool {
     !must_stop_a_container
 }
 
-/// Whether containers must wait before they start. A container's limits may not exceed the pod's,
-/// so the pod's cgroup is written first. A resize that has failed, for example because memory
-/// cannot shrink, does not block starts.
+/// Whether containers must wait before they start. A container starts with its new limits, which
+/// may not exceed the pod's, so it waits until the pod's cgroup is written. After a failed resize,
+/// for example because memory cannot shrink, containers may start anyway.
 pub(super) fn blocks_starts(spec: &PodSpec, observed: &Observed) -> bool {
     match observed.resize.stage {
         // The cgroups are being written right now.

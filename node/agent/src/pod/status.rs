@@ -56,9 +56,9 @@ pub(crate) fn status(
         && previous.is_none_or(|old| {
             old.container_statuses.is_none() && old.init_container_statuses.is_none()
         });
-    // This computes one of the three lists of container statuses. `before` is the previous list.
+    // This computes one of the three lists of container statuses.
     let statuses_of = |list: &mut dyn Iterator<Item = (&Container, Role)>,
-                       before: Option<&Vec<ContainerStatus>>|
+                       previous_list: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
         let statuses: Vec<_> = list
             .map(|(container_spec, role)| {
@@ -67,7 +67,8 @@ pub(crate) fn status(
                     container_spec,
                     role,
                     observed,
-                    before.and_then(|all| all.iter().find(|old| old.name == container_spec.name)),
+                    previous_list
+                        .and_then(|all| all.iter().find(|old| old.name == container_spec.name)),
                     outcome,
                     now,
                 )
@@ -83,9 +84,11 @@ pub(crate) fn status(
         &mut order::containers(spec).filter(|(_, role)| *role == Role::Main),
         previous.and_then(|old| old.container_statuses.as_ref()),
     );
-    let added: Vec<Container> = order::ephemeral(spec).collect();
+    let ephemeral_specs: Vec<Container> = order::ephemeral(spec).collect();
     let ephemeral = statuses_of(
-        &mut added.iter().map(|container| (container, Role::Ephemeral)),
+        &mut ephemeral_specs
+            .iter()
+            .map(|container| (container, Role::Ephemeral)),
         previous.and_then(|old| old.ephemeral_container_statuses.as_ref()),
     );
     let sidecars = init.iter().flatten().filter(|status| {
@@ -227,7 +230,8 @@ fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String
     first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
 }
 
-/// Computes the status of one container. `before` is the container's previous status.
+/// Computes the status of the container `spec`. `before` is that container's entry in the pod's
+/// previous status.
 fn container_status(
     pod: &Pod,
     spec: &Container,
@@ -244,12 +248,14 @@ fn container_status(
     let last = attempts.last();
     if last.is_none()
         && let Some(before) = before
-        && let Some(status) = carried_over(pod, spec, role, observed, before, outcome, now)
+        && let Some(status) =
+            status_without_attempts(pod, spec, role, observed, before, outcome, now)
     {
         return status;
     }
     let running = last.filter(|attempt| attempt.running());
     let (state, last_state) = states(pod, spec, role, observed, attempts, outcome, now);
+    // An init container that runs again after a reboot may have to keep showing as completed.
     if state.terminated.is_none()
         && let Some(completed) = final_init_status(pod, spec, role)
     {
@@ -307,7 +313,7 @@ fn container_status(
 /// Derives the status of a container without attempts from its previous status, `before`. The
 /// runtime's records may be gone after a reboot or a cleanup, while the API still has the status.
 /// Returns `None` if the container simply waits to be started.
-fn carried_over(
+fn status_without_attempts(
     pod: &Pod,
     spec: &Container,
     role: Role,
@@ -319,13 +325,13 @@ fn carried_over(
     let ran = before.container_id.is_some();
     // An ephemeral container never runs twice.
     if role == Role::Ephemeral && ran {
-        return Some(lost(before));
+        return Some(vanished_status(before));
     }
     // In a finished pod, a container that ran or was due to start is shown as terminated.
     if outcome.is_final() {
         let was_due = ran || (role == Role::Main && order::initialized(pod, observed));
         return Some(if was_due {
-            lost(before)
+            vanished_status(before)
         } else {
             before.clone()
         });
@@ -358,10 +364,10 @@ fn states(
     outcome: Phase,
     now: Timestamp,
 ) -> (ApiState, Option<ApiState>) {
-    let Some((last, earlier)) = attempts.split_last() else {
+    let Some((last, older_attempts)) = attempts.split_last() else {
         return (waiting(pod, spec, observed, None, now), None);
     };
-    let earlier_exit = earlier.last().and_then(terminated);
+    let second_last_exit = older_attempts.last().and_then(terminated);
     let pod_spec = pod.spec.as_ref();
     // The node sometimes restarts a container regardless of its restart policy (`must_restart`).
     // Such a container is shown as waiting, never as terminated, because the API rejects a status
@@ -369,14 +375,16 @@ fn states(
     let exit_code = last.exit().map_or(0, |exit| exit.code);
     let overrides_policy = last.must_restart
         && pod_spec.is_some_and(|pod_spec| !should_restart(pod_spec, spec, exit_code));
-    // `observed.suspended` is set while no container of the pod may run.
+    // A restart is expected if the container is due for one, and the pod is neither finished nor
+    // being deleted. While the pod is suspended, no container may run, so an exited container is
+    // shown as terminated. The exception is a container that must be shown as waiting (see above).
     let will_restart = !outcome.is_final()
         && (observed.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
         && pod_spec.is_some_and(|pod_spec| phase::restarts(pod_spec, spec, role, last));
     match &last.state {
         caravel_runtime::ContainerState::Creating => {
-            (waiting(pod, spec, observed, None, now), earlier_exit)
+            (waiting(pod, spec, observed, None, now), second_last_exit)
         }
         caravel_runtime::ContainerState::Running(started) => {
             let started_at = Some(time::time(started.started_at));
@@ -384,7 +392,7 @@ fn states(
                 running: Some(ContainerStateRunning { started_at }),
                 ..ApiState::default()
             };
-            (state, earlier_exit)
+            (state, second_last_exit)
         }
         // The attempt has exited and its restart is pending, so its exit moves to `lastState`.
         _ if will_restart
@@ -394,7 +402,7 @@ fn states(
             (state, terminated(last))
         }
         // The attempt has exited, and the container restarts at once or not at all.
-        _ => (terminated(last).unwrap_or_default(), earlier_exit),
+        _ => (terminated(last).unwrap_or_default(), second_last_exit),
     }
 }
 
@@ -419,7 +427,7 @@ fn final_init_status<'a>(
 
 /// The status of a container that will not be started again, and of which the runtime has no
 /// record.
-fn lost(before: &ContainerStatus) -> ContainerStatus {
+fn vanished_status(before: &ContainerStatus) -> ContainerStatus {
     let mut kept = before.clone();
     let state = kept.state.get_or_insert_default();
     state.running = None;
@@ -458,8 +466,8 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
     Some(mounts.iter().map(one).collect())
 }
 
-/// Whether the restart of an exited container is delayed. The causes are, in order: a back-off, a
-/// restart of all containers, a problem with the node's Lease, a failed creation, and a failed
+/// Whether the restart of an exited container is delayed. The causes are a back-off, a restart of
+/// all containers (`superseded`), a problem with the node's Lease, a failed creation, and a failed
 /// pull.
 fn is_restart_delayed(
     spec: &Container,

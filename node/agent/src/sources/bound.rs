@@ -93,7 +93,8 @@ impl PodSource {
             bound.watch().await
         };
         stop.run_until_cancelled(Box::pin(work)).await;
-        // Wait for the actors to stop, so that none is still running when the next agent starts in this process.
+        // Wait for the actors to stop, so that none is still running when the next agent starts in
+        // this process.
         bound.running.shutdown().await;
         Ok(())
     }
@@ -352,9 +353,9 @@ impl BoundPods {
     fn pod_using_resources(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let update = actor.borrow();
         // The node's pod table may show a final phase before the watch does.
-        let seen = self.inputs.node.pods.by_uid(uid);
+        let in_pod_table = self.inputs.node.pods.by_uid(uid);
         let has_terminated =
-            is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
+            is_terminal(&update.pod) || in_pod_table.is_some_and(|view| is_terminal(&view.pod));
         (!update.is_object_deleted && !has_terminated && !self.refused.contains(uid))
             .then(|| update.pod.clone())
     }
@@ -376,7 +377,8 @@ impl BoundPods {
             &update,
             initial,
         );
-        // Add a running pod to the pod table at once, so that its host ports stay open.
+        // The rules for host ports are built from the pod table. Add a pod that is already running
+        // to the table at once, so that its host ports stay open.
         actor.publish_if_running();
         let (sender, receiver) = watch::channel(update);
         self.actors.insert(uid.clone(), sender);
@@ -448,8 +450,9 @@ impl BoundPods {
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();
-        // While the node is offline, the list comes from a local cache, which may be outdated. Only
-        // the pods that are safe to resume from the node's own records are applied then.
+        // While the node is offline, the list comes from a local cache, which may be outdated. A
+        // pod is then applied only if it already has an actor, or if `may_resume` finds from its
+        // marker, containers and address on this node that it can safely be resumed.
         let is_offline = self.inputs.connectivity.is_offline();
         pods.retain(|pod| !is_offline || self.may_resume(pod));
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -460,7 +463,7 @@ impl BoundPods {
             self.apply(pod).await;
         }
         // Only an API server can confirm that a pod was deleted, so an offline node keeps its
-        // orphans.
+        // orphans. Static pods are never listed, and are left to `sync_static_pods`.
         self.terminate_orphans(|uid| !is_static(uid) && !is_offline);
         self.sync_static_pods().await;
         // Tell the pod table's readers that it now has all of this node's pods.

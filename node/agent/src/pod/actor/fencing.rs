@@ -59,7 +59,8 @@ impl Actor {
             }
             self.reset_restart_back_off();
         }
-        // Once the pod is terminating, `is_stopped_by_fencing` keeps its value.
+        // Record whether fencing has stopped the pod. Once the pod is terminating or has finished,
+        // the recorded value no longer changes.
         if self.observed.terminating_since.is_none() && !caravel_pod::status::is_terminal(&self.pod)
         {
             self.observed.is_stopped_by_fencing = has_expired(permit);

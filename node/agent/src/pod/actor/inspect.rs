@@ -30,7 +30,7 @@ impl Actor {
         let mut exited = Vec::new();
         for (name, attempts) in &mut self.observed.attempts {
             for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
-                // While this guard lives, the supervisor treats a call that hangs as a stall.
+                // If the call hangs, this guard lets the daemon's task supervisor notice it.
                 let _stall_guard = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
@@ -50,9 +50,9 @@ impl Actor {
                         succeeded: matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     });
                 }
-                // A container that exited while the node daemon was down has the state `Creating`
-                // after the daemon's restart. Its exit is not counted, because the previous daemon
-                // process may have counted it.
+                // A restarted node daemon records each exited container as `Creating`, so that this
+                // loop reads its state. The previous daemon process may already have counted that
+                // exit in the metrics. So an exit is counted only after the state `Running`.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {
@@ -60,6 +60,7 @@ impl Actor {
                 }
             }
         }
+        // The kubelet calls such a pass over the containers a relist.
         metrics::observe(&METRICS.relist, &[], began);
         if let Some(last) = self.inspected_at.replace(began) {
             metrics::observe(&METRICS.relist_interval, &[], last);
@@ -115,9 +116,9 @@ impl Actor {
         {
             attempt.message = message;
         }
-        // The next start checks again whether the image is present.
+        // Forget the image, so that the container's next start checks whether it is still present.
         self.observed.images.remove(&name);
-        // The next back-off gets a new Event.
+        // Forget the reported restart back-off, so that the next one is reported with a new Event.
         self.reported_backoffs.remove(&name);
     }
 

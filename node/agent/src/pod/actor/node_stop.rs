@@ -24,12 +24,15 @@ impl Actor {
     /// Applies the node's request to terminate or suspend the pod. This is idempotent. A pod whose
     /// final phase is already decided is only suspended, so that it keeps that phase.
     pub(super) fn apply_stop_request(&mut self, stop_request: StopRequest, now: Timestamp) {
-        let grace = stop_request.grace();
-        let previous_grace = plan::grace_limit(&self.observed);
+        let requested_grace = stop_request.grace();
+        // This is the shortest grace period that any earlier request has set.
+        let previous_grace_limit = plan::grace_limit(&self.observed);
         let is_phase_decided = phase::outcome(&self.pod, &self.observed, now).is_final();
         match (stop_request, &mut self.observed.termination) {
             // The node already terminates the pod, so only the grace period can shrink.
-            (StopRequest::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
+            (StopRequest::Terminate(_), Some(known)) => {
+                known.grace = known.grace.min(requested_grace)
+            }
             // This is the first request to terminate the pod.
             (StopRequest::Terminate(termination), no_termination_yet) if !is_phase_decided => {
                 if termination.cause != Cause::Shutdown {
@@ -48,16 +51,17 @@ impl Actor {
             }
             // The request is to suspend the pod, or the pod's final phase is already decided.
             _ => {
-                let earlier_grace = self.observed.suspended.unwrap_or(grace);
-                self.observed.suspended = Some(earlier_grace.min(grace));
+                let suspension_grace = self.observed.suspended.unwrap_or(requested_grace);
+                self.observed.suspended = Some(suspension_grace.min(requested_grace));
             }
         }
-        if grace < previous_grace {
-            self.stop_within(grace);
+        if requested_grace < previous_grace_limit {
+            self.stop_within(requested_grace);
         }
     }
 
-    /// Shortens the grace period of the containers that are already stopping to at most `seconds` from now.
+    /// Shortens the grace period of the containers that are already stopping to at most `seconds`
+    /// from now.
     pub(super) fn stop_within(&self, seconds: i64) {
         let Some(new_deadline) =
             Instant::now().checked_add(Duration::from_secs(seconds.unsigned_abs()))
@@ -73,9 +77,9 @@ impl Actor {
         }
     }
 
-    /// Takes a running pod's IP address from the node's address allocations on disk. The pod's
-    /// status lacks the address if it was assigned without an API server, and the probes need it
-    /// now.
+    /// Takes a running pod's IP address from the node's address allocations on disk. If the pod
+    /// got its address while no API server was reachable, its status lacks the address. The probes
+    /// of its running containers need the address at once.
     ///
     /// The sandbox is marked as absent, so that its setup step runs again. The step finds the
     /// existing sandbox, and also recovers a dual-stack pod's second address.
@@ -128,7 +132,8 @@ impl Actor {
             // Suspend the pod without shortening its grace period.
             self.observed.suspended = Some(i64::MAX);
         }
-        // Once all containers have stopped, forget the old sandbox and resume the pod.
+        // Once all containers have stopped, forget the old sandbox and resume the pod. While the
+        // node is shutting down, the pod stays suspended, so that its containers do not restart.
         if !self.observed.may_be_running() && !self.node.health.borrow().is_shutting_down() {
             let attempts = self.observed.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_from_old_sandbox);

@@ -90,6 +90,7 @@ impl Actor {
         let name = container.as_str();
         let grace = grace.clamp(0, plan::MAX_GRACE_SECONDS);
         let deadline = Instant::now() + Duration::from_secs(grace.unsigned_abs());
+        // The same moment as `deadline`, but as the wall-clock time that planning works with.
         let until = caravel_api::time::local()
             .saturating_add(SignedDuration::from_secs(grace))
             .unwrap_or(Timestamp::MAX);
@@ -99,7 +100,8 @@ impl Actor {
         self.observed.stopping.insert(id.clone(), until);
         // A container that is stopped for a resize restarts without a back-off.
         self.note_resize_restart(name, &id);
-        // Once a stop has demanded a restart, the demand stays, even if a later stop lacks it.
+        // `restarts` says that the container must start again after this stop. An attempt can be
+        // stopped more than once, and it restarts if any of those stops asked for that.
         let mut attempts = self.observed.attempts.get_mut(name).into_iter().flatten();
         let mut must_restart = false;
         if let Some(attempt) = attempts.find(|attempt| attempt.id == id) {
@@ -222,10 +224,10 @@ impl Actor {
                 self.observed.volumes = Stage::Failed { message, retry_at };
             }
             // The spec's image changed during the pull, so the result is discarded.
-            StepResult::Image(container, pulled, _)
+            StepResult::Image(container, pulled_image, _)
                 if self
                     .container(&container)
-                    .is_some_and(|current| order::image(&current) != pulled) =>
+                    .is_some_and(|current| order::image(&current) != pulled_image) =>
             {
                 self.observed.images.remove(&container);
             }
@@ -342,6 +344,7 @@ impl Actor {
             else {
                 continue;
             };
+            // The time of the failure is not stored, so subtract the back-off from the retry time.
             let delay = SignedDuration::from_secs(backoff::after_failures(*failures));
             let failed_at = retry_at.saturating_sub(delay);
             let Ok(due_at) = failed_at.and_then(|at| at.saturating_add(PULL_ERROR_DURATION)) else {
@@ -527,9 +530,9 @@ impl Actor {
         if is_blocked || !self.observed.volumes.is_ready() {
             return;
         }
-        // After a failed refresh, wait for the retry timer `refresh_at`. A service account token
-        // that could not be renewed still needs renewal, and would otherwise be retried without a
-        // pause. A changed ConfigMap or Secret (`are_stale`) does not wait for the timer.
+        // If a token could not be renewed, `need_renewal` stays true, and the refresh would repeat
+        // without a pause. So after a failed refresh, the retry timer `refresh_at` decides instead.
+        // A changed ConfigMap or Secret (`are_stale`) does not wait for the timer.
         let is_timer_due = match self.refresh_at {
             Some(at) => at <= Instant::now(),
             None => self.executors.volumes.need_renewal(self.uid()),

@@ -7,10 +7,8 @@
 //! 1. It compares the current status with the one that was last sent. This detects a change on the
 //!    node.
 //! 2. It compares the watched copy with the response to that write. This detects a change by
-//!    another client. The response is used instead of the sent status, because a mutating webhook
-//!    would otherwise make the node rewrite the status forever.
-//!
-//! A write forgets the watched copy, so each copy causes at most one write.
+//!    another client. The sent status cannot be used here: if a mutating webhook changes every
+//!    write, the stored status never equals the sent one, and the node would write forever.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +61,9 @@ impl Reported {
         self.response_revision.max(revision_of(pod))
     }
 
-    /// Forgets everything, so that no status counts as current if the write fails.
+    /// Forgets the sent status, so that no status counts as current if the write fails. It also
+    /// forgets the watched copy. That copy shows the pod before this write, so it could differ from
+    /// the response and cause one write after another until the watch delivers a newer copy.
     pub fn begin_write(&mut self) {
         *self = Self::default();
     }
@@ -103,8 +103,8 @@ impl Reported {
 
     /// Whether the watched copy `pod` has the status that the last write returned.
     fn matches_response(&self, pod: &Pod, is_node_ready: bool) -> bool {
-        let actual = comparable_part(pod.status.as_ref(), is_node_ready);
-        let mut expected = comparable_part(self.response_status.as_ref(), is_node_ready);
+        let actual = node_exclusive_part(pod.status.as_ref(), is_node_ready);
+        let mut expected = node_exclusive_part(self.response_status.as_ref(), is_node_ready);
         // For a static pod, the watched copy is derived from the mirror pod, and its phase is
         // removed while the pod runs. The phase cannot be compared in that case.
         if actual.phase.is_none() {
@@ -118,8 +118,8 @@ fn revision_of(pod: &Pod) -> u64 {
     parse_revision(pod.metadata.resource_version.as_deref())
 }
 
-/// The part of a status that no other client should change.
-fn comparable_part(status: Option<&PodStatus>, is_node_ready: bool) -> PodStatus {
+/// The `node_written_part` of a status, without the fields that other clients may write too.
+fn node_exclusive_part(status: Option<&PodStatus>, is_node_ready: bool) -> PodStatus {
     let mut status = status.map(node_written_part).unwrap_or_default();
     // Other clients may set the reason and the message too.
     status.reason = None;
@@ -131,7 +131,8 @@ fn comparable_part(status: Option<&PodStatus>, is_node_ready: bool) -> PodStatus
     status
 }
 
-/// The part of a status that the node writes, normalized for comparison.
+/// The fields and condition types that the node writes. The order of the conditions, their probe
+/// times and their empty strings are normalized, so that these do not count as differences.
 fn node_written_part(status: &PodStatus) -> PodStatus {
     let mut status = PodStatus {
         nominated_node_name: None,

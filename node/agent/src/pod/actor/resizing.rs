@@ -49,6 +49,7 @@ impl Actor {
         let (state, events) = (&mut self.observed.resize, &self.node.events);
         if let Err(error) = result {
             let message = error.to_string();
+            // Only the first failure emits an Event, and its retries do not.
             if state.error.is_none() {
                 events.pod(
                     &self.pod,
@@ -65,7 +66,9 @@ impl Actor {
             state.stage = Stage::Failed { message, retry_at };
             return;
         }
-        // If the cgroups were written only because their values were unknown, no Event is emitted.
+        // After the daemon restarts, the cgroups' values may be unknown, and are then written again
+        // as a precaution. Such a write emits no Event. The values are also unknown after a failed
+        // resize, but then `error` is set, and the successful retry does emit an Event.
         let is_only_rewrite = state.are_cgroups_unknown && state.error.is_none();
         state.are_cgroups_unknown = false;
         state.error = None;
@@ -77,7 +80,8 @@ impl Actor {
                 "Pod resize completed",
             );
         }
-        // Remember the values that the cgroups have now.
+        // Remember the values that the cgroups have now. `pod` has the settings of the pod's
+        // cgroup, and `pod_level` has the pod's own `spec.resources`.
         state.pod = Some(change.to);
         state.pod_level = change.pod_level;
         let containers = change.containers.into_iter();

@@ -58,8 +58,9 @@ fn stored_final(pod: &Pod, observed: &Observed) -> Option<Phase> {
 
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, observed: &Observed, outcome: Phase) -> Phase {
-    // A final phase is not reported while a container runs. Nor is it reported while a DRA driver
-    // has devices prepared for the pod, because it frees the pod's ResourceClaims for other pods.
+    // A final phase is not reported while a container runs, or while a DRA driver has devices
+    // prepared for the pod. A final phase frees the pod's ResourceClaims, so another pod could get
+    // a device too early. But a final phase that is already stored is never taken back.
     let is_winding_down =
         outcome.is_final() && (observed.may_be_running() || observed.has_prepared_claims);
     if !is_winding_down || stored_final(pod, observed).is_some() {
@@ -78,7 +79,8 @@ pub(crate) fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Phase {
     if let Some(phase) = stored_final(pod, observed) {
         return phase;
     }
-    // The node terminates a pod for an eviction or a shutdown. `refused` is set if the node's
+    // The node terminates a pod either for an eviction or for a shutdown. An evicted pod always
+    // fails, but after a shutdown the containers' exits decide. `refused` is set if the node's
     // admission has rejected the pod.
     let evicted = (observed.termination.as_ref())
         .is_some_and(|termination| termination.cause != Cause::Shutdown);
@@ -105,6 +107,8 @@ pub(crate) fn is_past_deadline(pod: &Pod, observed: &Observed, now: Timestamp) -
     let Some(deadline) = deadline(pod, observed).filter(|deadline| *deadline <= now) else {
         return false;
     };
+    // The deadline has passed, but does not apply if the pod finished first. Sidecars are ignored,
+    // because they are stopped only after the pod's work is done.
     let mut last_attempts = (pod.spec.iter().flat_map(order::containers))
         .filter(|(_, role)| *role != Role::Sidecar)
         .filter_map(|(container, _)| observed.last(&container.name));
@@ -202,8 +206,8 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
     match role {
         Role::Sidecar => true,
         Role::Ephemeral => false,
-        // A `RestartAllContainers` rule has superseded this attempt, or the node has killed the
-        // attempt in order to restart the container.
+        // The exit code does not matter if a `RestartAllContainers` rule fired after this attempt
+        // began, or if the node has killed the attempt in order to restart the container.
         _ if last.superseded || last.must_restart => true,
         // An init container that succeeded runs again only if a restart rule matches.
         Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),

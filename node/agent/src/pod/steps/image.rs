@@ -176,7 +176,8 @@ impl ImagePuller {
             self.use_local(&events, &tagged);
             return Ok(());
         }
-        // 3. Look for a local image with the pod's credentials.
+        // 3. Look for a local image with the pod's credentials. If they give no access to the image
+        // that the tag now refers to, the pod keeps the image that was verified for it earlier.
         let credentials = Box::pin(self.credentials.of_pod(pod, &reference)).await;
         if may_use_local {
             let private_lookup = self.find(image, &credentials).await;

@@ -119,10 +119,10 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
     let mut reported = None;
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Until its first success, a container also gets *early probes* between the periodic ones, so
-    // that it becomes ready sooner. Their failures do not count. Exec probes are never run early,
-    // because they are too costly. Neither are probes with a success threshold above 1, because
-    // their successes are meant to be a period apart.
+    // Until a startup or readiness probe first succeeds, it also runs between its periodic runs, so
+    // that the container becomes ready sooner. The failures of these *early probes* do not count.
+    // Exec probes are never run early, because they are too costly. Neither are probes with a
+    // success threshold above 1, because their successes are meant to be a period apart.
     let has_early_probes =
         worker.which != ProbeType::Liveness && probe.exec.is_none() && tally.success_threshold == 1;
     let mut early_probes_since = has_early_probes.then(tokio::time::Instant::now);
@@ -322,6 +322,7 @@ mod tests {
         let next = |at: &Duration| Some(*at + early_pause(*at, Duration::from_secs(10))?);
         let probes = Vec::from_iter(std::iter::successors(Some(Duration::ZERO), next));
         assert_eq!(probes[1], Duration::from_millis(10));
+        // Each pause is a quarter of the time so far, so the pauses soon reach the 10 s period.
         assert!(probes.len() < 40, "{probes:?}");
     }
 

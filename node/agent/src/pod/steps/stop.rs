@@ -85,12 +85,12 @@ pub(crate) async fn stop(
     }
     // Step 2: a sidecar waits for the containers that must exit before it.
     wait_for_dependents(runtime, &spec.id, &spec.after, &mut deadline).await;
-    let was_delayed = hook.is_some() || !spec.after.is_empty();
+    let has_hook_or_wait = hook.is_some() || !spec.after.is_empty();
     // Step 3: send the stop signal, unless there is no grace period, and wait for the exit.
     if *deadline.borrow() > begun {
         runtime.signal(&spec.id, spec.signal).await?;
     }
-    let earliest_kill = if was_delayed {
+    let earliest_kill = if has_hook_or_wait {
         Instant::now() + MIN_GRACE
     } else {
         begun

@@ -1,6 +1,7 @@
 //! Limits on a pod's local disk use: `emptyDir.sizeLimit` and `ephemeral-storage`.
 //!
-//! The kernel does not enforce them: the use is measured, and a pod above a limit is evicted. Upstream: pkg/kubelet/eviction.
+//! The kernel does not enforce them: the use is measured, and a pod above a limit is evicted.
+//! Upstream: pkg/kubelet/eviction.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -70,7 +71,8 @@ impl StorageMonitor {
     /// Returns `None` if there is nothing to monitor or the pod has terminated. Containers that
     /// must restart because their mount of a network volume has gone stale are sent to `lost`.
     pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
-        // The volumes are watched alongside, but never cause an eviction.
+        // `monitor::watch` checks the health of the pod's claims and NFS volumes. It reports their
+        // problems in Events, and never causes an eviction.
         let watch_volumes = async {
             monitor::watch(self, pod, lost).await;
             None::<String>
@@ -87,6 +89,7 @@ impl StorageMonitor {
     /// limit that is exceeded. Returns `None` if the pod has no limits or is no longer active.
     async fn over_limit(&self, pod: &Pod) -> Option<String> {
         let spec = pod.spec.as_ref()?;
+        // The pod's limit is the total of its containers' limits.
         let pod_limit = limits(spec).remove(RESOURCE);
         let has_limit = pod_limit.is_some()
             || empty_dirs_on_disk(spec)
@@ -97,10 +100,10 @@ impl StorageMonitor {
         }
         loop {
             tokio::time::sleep(PERIOD).await;
-            let view = self
+            let current_state = self
                 .pods
                 .by_uid(pod.metadata.uid.as_ref()?)
-                .filter(|view| caravel_pod::status::is_active(&view.pod))?;
+                .filter(|state| caravel_pod::status::is_active(&state.pod))?;
             let mut pod_used = 0;
             // First, check each emptyDir against its `sizeLimit`.
             for (name, limit) in empty_dirs_on_disk(spec) {
@@ -119,14 +122,14 @@ impl StorageMonitor {
                 }
                 pod_used += used;
             }
-            // Second, check each container against its own limit. The containers are measured only
-            // if the pod has a limit.
+            // Second, check each container against its own limit. If `pod_limit` is `None`, no
+            // container has a limit, so the containers need not be measured.
             if pod_limit.is_none() {
                 continue;
             }
             for container in containers(spec).collect::<Vec<_>>() {
                 let name = &container.name;
-                let Some(id) = view
+                let Some(id) = current_state
                     .containers
                     .get(name)
                     .and_then(|known| known.id.as_ref())

@@ -72,8 +72,9 @@ impl Volumes {
     /// Sets up the volumes of the init and main containers, except images, and returns their paths
     /// by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
-        // For a pod from before the daemon's restart, cache the objects that its environment
-        // variables refer to. Its containers can then restart during an outage of the API.
+        // If the daemon has restarted, the pod may already run, and the cache lacks the objects
+        // that its environment variables refer to. Cache them now, so that its containers can
+        // restart during an outage of the API.
         Box::pin(self.cache.recall_environments(pod)).await;
         let no_ephemeral_container = |_: &str| false;
         // `restrict` copies the pod with only the given volumes.
@@ -103,7 +104,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Fetches and watches the objects of all volumes in use.
+    /// Fetches and watches the objects of all volumes that any of the pod's containers uses.
     async fn fetch_objects(&self, pod: &Pod) -> FetchedObjects {
         let in_use = Box::new(restrict(pod, used(pod)));
         self.cache.of_volumes(&in_use).await
@@ -134,9 +135,10 @@ impl Volumes {
             let has_skipped_volumes =
                 result.is_err() || used(&pod).count() != used(&subset).count();
             if has_skipped_volumes {
-                // The objects of the skipped volumes were fetched above too, so `are_stale` no
-                // longer reports a change to them. Refresh those volumes now, or they would miss
-                // that change.
+                // `fetch_objects` fetched the objects of all volumes, which cleared `are_stale`.
+                // But some volumes were not written, because they failed or are not in `subset`. No
+                // later refresh would be triggered for a change to their objects, so refresh them
+                // now.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -186,6 +188,7 @@ impl Volumes {
             self.events
                 .pod(pod, Kind::Warning, "FailedUnmount", message)
         };
+        // A successful teardown returns the volumes whose last writes may not have been stored.
         let unflushed =
             result.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))?;
         for path in unflushed {

@@ -248,6 +248,8 @@ fn main_containers() {
 
 #[test]
 fn the_reason_for_a_kill_determines_whether_the_container_restarts() {
+    // A new image restarts a container under every policy. A failed probe or a suspension does so
+    // unless the policy is `Never`. After a failed hook, the exit code and the policy decide.
     check(
         "
         Always              | c1=outdated c2=up             | restart c1
@@ -279,6 +281,8 @@ fn the_reason_for_a_kill_determines_whether_the_container_restarts() {
 
 #[test]
 fn init_containers() {
+    // Once a container has started, the init containers before it count as complete, even if they
+    // are `new`. In a new sandbox they all run again, unless the policy is `Never`.
     check(
         "
         Always    | i1=new i2=new c1=new                    | start i1
@@ -307,7 +311,8 @@ fn init_containers() {
 #[test]
 fn sidecars() {
     // A sidecar always restarts, whatever the pod's policy is. The next container starts once the
-    // sidecar before it has passed its postStart hook and its startup probe.
+    // sidecar before it has passed its postStart hook and its startup probe. Once a container has
+    // started, the sidecars before it hold nothing back, even if they exit.
     check(
         "
         Always    | s1=new s2=new c1=new                    | start s1
@@ -358,6 +363,8 @@ fn ephemeral_containers() {
 
 #[test]
 fn the_exit_code_42_restarts_all_containers() {
+    // All containers are killed, each sidecar only after the later containers have exited. Then the
+    // pod starts again from its first container.
     check(
         "
         Never     | c1=42 c2=up c3=up                       | stop c2, stop c3

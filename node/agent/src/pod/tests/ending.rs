@@ -100,7 +100,8 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
     let (unknown, finished) = (Some("ContainerStatusUnknown"), first_run(SUCCESS, 0..1));
     // Columns: the pod's spec, its observed state, the phase after the deletion, and the
-    // termination reason of the container `side`, which never started.
+    // termination reason of the container `side`, which never started. `side` gets a reason only
+    // once the pod has failed, and only if it was not still waiting for an init container.
     for (spec, observed, phase, reason) in [
         (&plain, ready(), "Failed", unknown),
         (
@@ -177,6 +178,7 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         for name in ["init", "main", "side"] {
             observed.images.insert(name.into(), ImageState::Present);
         }
+        // This call looks for an exit that matches the rule, and marks the runs that must restart.
         crate::pod::plan::restart_all::observe(&pod, &mut observed, at(14));
         let steps = plan(&pod, &observed, at(14))
             .into_iter()
@@ -234,6 +236,7 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
 #[test]
 fn claims_are_unprepared_before_the_phase_is_final() {
     let pod = pod(json!({"restartPolicy": "Never", "containers": [{"name": "main"}]}));
+    // The claims are ResourceClaims. The pod stays Running until their devices are released.
     for (has_prepared_claims, phase, step) in [
         (true, "Running", Step::Unprepare),
         (false, "Succeeded", Step::CleanUp),
@@ -247,7 +250,8 @@ fn claims_are_unprepared_before_the_phase_is_final() {
 
 #[test]
 fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition() {
-    // Fencing kills a pod that has opted in to it if the node cannot renew its Lease.
+    // Fencing kills a pod that has opted in to it if the node cannot renew its Lease. Under
+    // `Always` the killed container will restart, so the pod does not fail and gets no condition.
     for (policy, is_stopped_by_fencing, expected) in [
         ("Never", true, true),
         ("Never", false, false),
@@ -270,8 +274,8 @@ fn the_active_deadline_and_a_final_phase_do_not_depend_on_a_stale_watched_status
     let mut pod = pod(
         json!({"restartPolicy": "Never", "activeDeadlineSeconds": 10, "containers": [{"name": "main", "image": "a:1"}]}),
     );
-    // The start time in the watched status must be ignored. In a static pod's mirror pod, it may be
-    // from an earlier run.
+    // The status from the API server's watch has a start time of -5, which must be ignored. For a
+    // static pod, that status comes from the mirror pod, and may describe an earlier run.
     pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
     let exceeded = Some("DeadlineExceeded");
     let late = || first_run(SUCCESS, 0..11);

@@ -109,7 +109,8 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
         }
     }
     let mut observed = recovered(&pod, &records);
-    // Give each recovered attempt the state from the runtime's record, if it has one.
+    // `recover` leaves the state of an exited container for the pod's task to query from the
+    // runtime. No task runs here, so copy the state from the record.
     for attempt in observed.attempts.values_mut().flatten() {
         if let Some(record) = records.iter().find(|record| record.id() == attempt.id) {
             attempt.state = record.state.clone();
@@ -201,6 +202,7 @@ fn after_a_reboot_the_restart_policy_decides() {
 
 #[test]
 fn a_container_that_containerd_ran_is_treated_as_interrupted_by_a_reboot() {
+    // The pod ran under a kubelet, so only its status shows the container, with two restarts.
     for (policy, phase, steps) in [
         ("Never", "Failed", "clean up"),
         ("Always", "Running", "start main 3/1"),
@@ -260,7 +262,8 @@ fn no_phase_is_final_while_a_container_runs() {
         Some(Cause::Shutdown),
     );
     // Columns: why the pod is terminated, the exit code and exit time of `main`, the final phase
-    // and reason, and whether the pod gets the condition `DisruptionTarget`.
+    // and reason, and whether the pod gets the condition `DisruptionTarget`. An exit at time 70 is
+    // past the deadline. Exceeding a storage limit is the pod's own fault, and so no disruption.
     for (cause, code, exited, phase, reason, disrupted) in [
         (None, 0, 10, "Succeeded", None, false),
         (None, 1, 10, "Failed", None, false),
@@ -343,12 +346,14 @@ fn a_clock_that_is_behind_after_a_reboot_does_not_delay_the_restart() {
     let before = with(ready(), "main", vec![stopped.attempt()]);
     let has_records = true;
     let (pod, observed) = rebooted(one("Always"), &before, has_records);
+    // The clock is a day behind, so the exit seems to lie in the future.
     assert_eq!(shown(&plan(&pod, &observed, at(-86_400))), "start main 5/1");
 }
 
 #[test]
 fn a_huge_grace_period_is_capped() {
     let observed = with(ready(), "main", vec![running(0)]);
+    // The cap is `i32::MAX` seconds.
     let steps = plan(&deleted(one("Always"), i64::MAX), &observed, at(1));
     assert_eq!(
         shown(&steps),

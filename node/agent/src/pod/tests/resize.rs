@@ -68,8 +68,10 @@ fn started(attempt: Attempt) -> Observed {
 #[test]
 fn a_resize_restarts_only_where_the_policy_says_so() {
     let observed = started(first_run());
+    // `1000m` is the one CPU that the container already has.
     assert_eq!(next_steps(&sized("1000m", "1Gi"), &observed), "");
     assert_eq!(next_steps(&sized("2", "1Gi"), &observed), "resize");
+    // More memory needs a restart, so the run is stopped, with the default grace period of 30 s.
     let larger = sized("1", "2Gi");
     assert_eq!(
         next_steps(&larger, &observed),
@@ -112,7 +114,7 @@ fn a_container_without_a_limit_inherits_the_pod_level_limit() {
     let mut observed = started(first_run());
     let change = crate::pod::resize::plan_change(&spec, &observed);
     let (_id, container) = &change.containers[0];
-    // Two CPUs are 200 ms in each period of 100 ms.
+    // Two CPUs are a quota of 200,000 microseconds in each period of 100,000.
     assert_eq!(qos::container(container).cpu_quota, Some(200_000));
     // Record the change as applied.
     let resources = container.resources.clone().unwrap();

@@ -5,8 +5,8 @@
 //! The tests build a pod's observed state, and compare the planned steps as text. Times are in
 //! seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
 //! consecutive restarts. The helpers of the parent module build the pods, whose single container
-//! is `main`, and their attempts (runs). `running(n)` is the attempt after `n` restarts, and has
-//! the ID `id0` if it is the first.
+//! is `main`, and their attempts (runs). `running(n)` is the attempt after `n` restarts, and
+//! `running(0)` has the ID `id0`. `one(policy)` is a pod with that restart policy.
 
 use std::path::Path;
 
@@ -49,6 +49,7 @@ fn a_restarted_daemon_finishes_an_interrupted_stop() {
     // was meant to restart the container. An expected `stop` shows the remaining grace period,
     // which is at least 2 s.
     for (pod, restarts, last, now, expected) in [
+        // An exit code of 0 finishes the Job's pod, unless the stop was meant to restart it.
         (&job, true, succeeded(), 5, "start main 1/1"),
         (&job, false, succeeded(), 5, "clean up"),
         (&job, true, running(0), 10, "stop id0 20s (unhealthy)"),
@@ -109,6 +110,7 @@ fn the_first_checkpoint_format_still_opens() {
     );
     assert!(observed.awaits_hook(id));
     assert!(observed.last("main").unwrap().must_restart);
+    // The stored stop began at 01:00:05 with a grace period of 30 s, so 20 s are left.
     assert_eq!(observed.kill_requests[id].grace, Some(20));
 }
 
@@ -133,6 +135,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
     for (observed, image, memory, expected) in [
         // The spec is unchanged, so the back-off of 80 s after the crash still applies.
         (&crashing, "a:1", "1Gi", "backing off main, again at 81"),
+        // A change ends the back-off. A new image must be pulled before the start.
         (&crashing, "a:1", "2Gi", "start main 5/1"),
         (&crashing, "b:2", "1Gi", "image main IfNotPresent"),
         // More memory does not help a failed pull, so that back-off stays.

@@ -29,8 +29,12 @@ fn second_exited(code: i32) -> Attempt {
 
 const NOT_READY: &str = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
 
-/// `one` builds a `pod` with the given restart policy and the single container `main`. The argument
-/// of `running` is the restart count.
+/// A pod, its observed state, and the status that is expected at the time `now`. The cases use
+/// these helpers:
+///
+/// - `one(policy)` is a pod with that restart policy and the single container `main`.
+/// - `ready()` is a state in which the sandbox, the volumes and the images are set up.
+/// - `running(n)` is a running attempt, which is one run of a container, after `n` restarts.
 struct Case {
     name: &'static str,
     pod: Pod,
@@ -137,6 +141,7 @@ fn cases_of_a_start() -> Vec<Case> {
             want: "Running | init Completed:0 last - x0 ready; main Running last - x0 ready | "
                 .into(),
         },
+        // A failed pull shows as ErrImagePull for 3 seconds, and then as ImagePullBackOff.
         Case {
             name: "a failed pull",
             pod: one("Always"),
@@ -158,6 +163,8 @@ fn cases_of_a_start() -> Vec<Case> {
 
 fn cases_after_an_exit() -> Vec<Case> {
     vec![
+        // The first restart is immediate, so only the second crash leads to a back-off. In the
+        // back-off's message, `p_n(u)` is the pod's name, namespace and UID.
         Case {
             name: "crashed once",
             pod: one("Always"),

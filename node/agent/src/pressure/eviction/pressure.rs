@@ -168,6 +168,8 @@ mod tests {
     #[test]
     fn default_thresholds() {
         const GIB: i64 = 1 << 30;
+        // The defaults are 100 MiB of memory, 10% of `NodeFs`, 15% of `ImageFs`, and 5% of inodes
+        // and of PIDs.
         for (signal, available, capacity, evicts) in [
             (Signal::Memory, (100 << 20) - 1, GIB, true),
             (Signal::Memory, 100 << 20, GIB, false),
@@ -232,6 +234,7 @@ mod tests {
             (55, 14, Some("hard"), true),
             (60, 52, Some("soft"), true),
             (70, 55, None, true),
+            // A threshold was last met at 60, which is now more than 100 s ago.
             (161, 52, None, false),
         ] {
             let now = start + seconds(at);

@@ -179,7 +179,8 @@ impl ManifestReader {
 /// Collects the pods of all sources. If two pods have the same name, the one whose source sorts
 /// first wins.
 ///
-/// A missing pod does not count as removed until its directory or URL has been read.
+/// The result also says whether the directory and the URL have been read yet. Until then, a pod
+/// that is missing from the result must not be treated as removed.
 fn merge(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources

@@ -31,7 +31,8 @@ use super::mounts::{self, LostMount, PreviouslyLost};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const NOT_RESPONDING: &str = "VolumeNotResponding";
-/// The minimum time between two counts of a volume's files.
+/// The minimum time between two *counts* of a volume. A count walks the files of a local-path
+/// volume without a quota, to add up their sizes.
 const COUNT_PERIOD: Duration = Duration::from_secs(30);
 /// Counting may take at most `1 / COUNT_SHARE` of the time. For example, a count that takes 2 s is
 /// repeated 100 s after it began.
@@ -41,7 +42,8 @@ const COUNT_SHARE: u32 = 50;
 const MAX_EXCLUSIVE_COUNT: Duration = Duration::from_secs(60);
 /// How often a lasting problem is reported again, so that its Event does not expire.
 const EVENT_REPEAT_PERIOD: Duration = Duration::from_secs(1800);
-/// A volume counts as full with this many bytes left, because file systems refuse writes a little before the last block.
+/// A volume counts as full with this many bytes left, because file systems refuse writes a little
+/// before the last block.
 const FULL_MARGIN_BYTES: u64 = 1 << 20;
 
 /// An Event's reason, and the part of its message that follows the volume's name.
@@ -141,8 +143,9 @@ impl Monitor<'_> {
         let (containers, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
         let health = self.read(path, mounts).await;
         let states = Vec::from_iter(containers.into_iter().zip(health.mounts));
-        // Restart the containers whose mounts are stale. That helps only on a network file system
-        // that the node mounts itself (`shared`), because the node cannot remount any other kind.
+        // Restart the containers whose mounts are stale, so that they get the node's new mount. The
+        // node can remount only a *shared* volume, a network file system that it mounts itself. For
+        // any other volume, a restart would not help.
         if shared::is_target(path) {
             // These containers' mounts were stale in both this check and the previous check.
             for holder in self.previously_lost.confirm(&states) {
@@ -243,7 +246,8 @@ impl Monitor<'_> {
         let Some(size) = self.local_path_size().await else {
             return;
         };
-        // With a quota, the kernel reports the volume's own size and usage, so no count is needed.
+        // If the kernel reports about the volume's own size, the volume has a quota. The kernel
+        // then reports the volume's usage too, so no count is needed.
         if disk.bytes.total.abs_diff(size) < FULL_MARGIN_BYTES {
             return;
         }
@@ -276,7 +280,8 @@ impl Monitor<'_> {
         });
     }
 
-    /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume without a claim.
+    /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume
+    /// without a claim.
     async fn bound_volume(&self) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
         let mut single_volume_pod = Pod {
             metadata: self.pod.metadata.clone(),
@@ -347,7 +352,8 @@ mod tests {
     fn full_and_oversized_volumes_are_reported() {
         const MI: u64 = 1 << 20;
         // The file system has 100 MiB and 10 inodes. Each row has its free bytes, its free inodes,
-        // the counted size and usage, and the expected message.
+        // the counted size and usage, and the expected message. A message rounds the usage up to
+        // whole MiB.
         for (available, inodes, counted, expected) in [
             (50 * MI, 1, None, ""),
             (4096, 1, None, "is full: it has no space left of 100Mi"),
