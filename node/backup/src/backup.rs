@@ -59,6 +59,7 @@ struct Run<'a> {
     /// The IDs of the snapshots that this run saved and then found to lack data.
     rejected: Vec<String>,
     has_saved: bool,
+    /// Whether any check of this run has found damage, even if it was repaired.
     was_damaged: bool,
     warnings: Vec<String>,
 }
@@ -70,6 +71,7 @@ pub(crate) fn run(
 ) -> Result<Outcome, JobError> {
     // Fail early if the volume's directory is missing.
     context.volume_directory()?;
+    // A survey is a scan of the volume's metadata, whose fingerprint changes whenever a file does.
     let (survey, snapshots) = in_parallel(|| capture::survey(context), || restic.open_or_create());
     let mut run = Run {
         context,
@@ -115,9 +117,10 @@ impl Run<'_> {
             }
             result = self.save_and_check(capture::survey(self.context)?, files);
         }
-        // If the check found damage, the new snapshot may refer to lost data. Or restic may have
-        // failed because the parent snapshot refers to lost data. Saving every file again uploads
-        // the lost data anew.
+        // For unchanged files, restic reuses the data of the previous backup. If the repository has
+        // lost that data, the new snapshot lacks it too (`Incomplete`), or restic itself fails.
+        // So if the last check finished and this run has found damage, read every file again, which
+        // uploads the lost data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
         let has_found_damage = self.health.is_some() && self.was_damaged;
         if may_lack_data && !is_out_of_space(&result) && has_found_damage {
@@ -134,8 +137,7 @@ impl Run<'_> {
         result
     }
 
-    /// Returns a complete backup of the volume. `survey` is a scan of the volume's metadata, whose
-    /// fingerprint changes whenever a file does. A backup with that fingerprint is reused.
+    /// Returns a complete backup of the volume. A backup with the survey's fingerprint is reused.
     fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.health = None;
@@ -159,6 +161,7 @@ impl Run<'_> {
             return Err(error);
         }
         // Check even after a failed attempt, because the cause may be damage or a lack of space.
+        // Data is read back only after a successful save, and at most once in a run.
         let read_data = if saved.is_ok() {
             self.settings.read_data.take()
         } else {
@@ -180,10 +183,11 @@ impl Run<'_> {
             }
         };
         self.record_check(health);
-        let before_save = std::mem::replace(&mut self.snapshots, snapshots);
+        let snapshots_before_save = std::mem::replace(&mut self.snapshots, snapshots);
         let fingerprint = saved?;
         // The new backup has the saved fingerprint, and was not listed before the save.
-        let backup = snapshot::with_fingerprint(&self.snapshots, &fingerprint, &before_save);
+        let backup =
+            snapshot::with_fingerprint(&self.snapshots, &fingerprint, &snapshots_before_save);
         let backup = backup.ok_or(JobError::NotListed)?;
         let id = backup.id.clone();
         let result = self.require_data(backup);

@@ -249,7 +249,8 @@ impl<'a> ScratchDirectory<'a> {
         self.discard().map_err(io("remove an interrupted copy"))?;
         check_space(self.context, bytes)?;
         if volume.node_path.is_some() {
-            // Create the volumes' root directory in the `nodePath`, with its marker.
+            // Create the volumes' root directory in the `nodePath`, with the marker file by which
+            // the provisioner later sees that this disk is mounted.
             local_path::mark(&self.root).map_err(io("prepare the nodePath"))?;
         }
         // A source volume without a quota may have outgrown its capacity. Its data would not fit
@@ -282,9 +283,9 @@ impl Drop for ScratchDirectory<'_> {
     }
 }
 
-/// Calls `write_content` on `path`. An extended attribute records the directory's quota project,
-/// and copying overwrites it with the source's value. So the attribute is saved first and put back
-/// afterwards, even if `write_content` fails.
+/// Calls `write_content` on `path`. An extended attribute holds the ID of the directory's disk
+/// quota (its project), and copying overwrites it with the source's value. So the attribute is
+/// saved first and put back afterwards, even if `write_content` fails.
 fn keeping_quota_project(
     path: &Path,
     write_content: impl FnOnce(&Path) -> Result<(), JobError>,

@@ -2,7 +2,8 @@
 //!
 //! In restic's terms, a snapshot refers to *blobs*, which are stored in files called *packs*. The
 //! *index* says which pack has which blob. A command is killed if it reads almost nothing for the
-//! duration of its *stall timeout*.
+//! duration of its stall timeout. A repository in a directory has a filler file, the [`Reserve`],
+//! which is deleted to make room when the disk is full.
 //!
 //! `Restic::command` builds every command. `run` executes one with a retry for stale locks, and
 //! `query` executes one that prints a result. `check`, `backup` and `restore` follow restic's
@@ -59,7 +60,8 @@ pub(crate) enum Cache {
     Empty,
 }
 
-/// A snapshot that `restic backup` has just saved. The caller decides whether it is consistent.
+/// A snapshot that `restic backup` has just saved. The caller decides whether it shows the volume
+/// at a single instant.
 pub(crate) struct Draft {
     pub id: String,
     /// An error if some files could not be read.
@@ -195,8 +197,9 @@ impl<'a> Restic<'a> {
     /// older than 30 minutes.
     pub fn unlock(&self) -> Result<(), JobError> {
         let mut command = self.command(Mount::None, &["unlock"])?;
-        // Give restic a low PID. With the PID that a stale lock records, it would take the lock for
-        // a live one.
+        // restic keeps a lock if a process has the PID that the lock records. Each command has its
+        // own PID namespace, so `unlock` could get that very PID, and would keep a stale lock. To
+        // prevent that, `unlock` gets a low PID, and all other commands get high ones.
         command.env(process::LOW_PID_VARIABLE, "1");
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
@@ -205,8 +208,8 @@ impl<'a> Restic<'a> {
     fn report_progress(&self, event: &Event<'_>) {
         if let Event::StdoutLine(line @ [b'[', ..]) = event {
             let control = self.context.control;
-            let earlier = control.progress();
-            let activity = earlier.split(": ").next().unwrap_or_default();
+            let old_message = control.progress();
+            let activity = old_message.split(": ").next().unwrap_or_default();
             let line = String::from_utf8_lossy(line.trim_ascii());
             control.set_progress(format!("{activity}: {line:.80}"));
         }
@@ -265,9 +268,8 @@ impl<'a> Restic<'a> {
         repository::open_or_create(listing, || self.snapshots(), || self.run(&["init"]))
     }
 
-    /// If the repository is a directory, checks that it is reachable, and fills or releases its
-    /// *reserve*: a filler file. Releasing deletes that file, so that restic can prune on a full
-    /// disk.
+    /// If the repository is a directory, checks that it is reachable, and fills, releases or
+    /// leaves its filler file. Releasing deletes that file, so restic can prune on a full disk.
     fn visit_directory(&self, reserve: Reserve) -> Result<(), JobError> {
         if !self.repository.base.starts_with("s3:") {
             directory::visit(self.context, self.repository, reserve)?;
@@ -299,9 +301,9 @@ impl<'a> Restic<'a> {
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // `BytesWritten` arrives about 20 times a second, so two in a row mean that the
-                // output has paused. If restic has reported the lost packs by then, stop it,
-                // because restic 0.14 would retry each lost pack for a minute.
+                // restic 0.14 would retry each lost pack for a minute, so stop it once it has
+                // reported the lost packs and its output has paused. `BytesWritten` serves as a
+                // timer that ticks about 20 times a second: two ticks without a line are a pause.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
                 }

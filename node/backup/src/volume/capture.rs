@@ -48,6 +48,7 @@ pub(crate) struct Survey {
     /// The start of the survey minus [`MAX_WRITE_SECONDS`], in Unix seconds. A write to a file that
     /// has changed since this time may still be in progress.
     recent_since: i64,
+    /// The volume's totals (`scan`) and, if it could be built, an `index` of each file's metadata.
     state: IndexedScan,
     /// The metadata that restic cannot preserve.
     losses: Losses,
@@ -135,8 +136,8 @@ struct ConsistentDraft {
     view: Option<Arc<View>>,
 }
 
-/// The snapshot that a staged pass builds on.
-struct Base<'a> {
+/// The restic snapshot that a staged pass builds on: the last backup, or the live pass's draft.
+struct ParentSnapshot<'a> {
     id: &'a str,
     /// The files that have changed at or after this time, in Unix seconds, must be copied.
     changed_since: i64,
@@ -174,6 +175,7 @@ impl Passes<'_> {
         // A backup captures the volume at the start of its pause, but gets its timestamp
         // afterwards. Subtract the pause, so that no change since that backup is missed.
         let captured_at = backup.time.as_second() - (backup.pause_ms / 1000).cast_signed();
+        // Also include the files whose write may have been in progress then, or at the survey.
         let changed_since = (captured_at - MAX_WRITE_SECONDS).min(self.recent_since);
         let (files, bytes) = index.changes_since(changed_since);
         let is_idle = state.scan.latest_ctime < self.recent_since;
@@ -181,12 +183,12 @@ impl Passes<'_> {
         if is_idle || has_changed_much {
             return Ok(None);
         }
-        let base = Base {
+        let last_backup = ParentSnapshot {
             id: &backup.id,
             changed_since,
             may_be_torn: false,
         };
-        match self.staged_pass(index, &base) {
+        match self.staged_pass(index, &last_backup) {
             Ok(draft) => Ok(Some(draft)),
             Err(JobError::NoView(_)) => Ok(None),
             Err(error) => Err(error),
@@ -219,7 +221,7 @@ impl Passes<'_> {
             return self.accept_draft(live_draft, after);
         }
 
-        let base = Base {
+        let live_snapshot = ParentSnapshot {
             id: &live_draft.id,
             changed_since: self.recent_since,
             may_be_torn: true,
@@ -227,7 +229,7 @@ impl Passes<'_> {
         // `obstacle` says why no view is possible.
         let (obstacle, index_after) = match after.index {
             Err(obstacle) => (obstacle, None),
-            Ok(index) => match self.staged_pass(&index, &base) {
+            Ok(index) => match self.staged_pass(&index, &live_snapshot) {
                 Ok(draft) => return Ok(draft),
                 Err(JobError::NoView(obstacle)) => (obstacle, Some(index)),
                 Err(error) => return Err(error),
@@ -243,13 +245,17 @@ impl Passes<'_> {
         Ok(draft)
     }
 
-    /// Runs a staged pass. `earlier` is the volume's metadata from the previous scan.
-    fn staged_pass(&self, earlier: &Index, base: &Base<'_>) -> Result<ConsistentDraft, JobError> {
+    /// Runs a staged pass. `previous_index` is the volume's metadata from the previous scan.
+    fn staged_pass(
+        &self,
+        previous_index: &Index,
+        parent: &ParentSnapshot<'_>,
+    ) -> Result<ConsistentDraft, JobError> {
         let Self {
             context, source, ..
         } = self;
-        // Open FUSE and the spool, which stores the copies, first, so that their failure does not
-        // pause the pods.
+        // The spool stores the copied files. Opening it or FUSE can fail, so do both before the
+        // pods are paused.
         let connection = Connection::open()?;
         let mut spool = Spool::new(
             source.parent().unwrap_or(source),
@@ -261,16 +267,17 @@ impl Passes<'_> {
             .set_progress("copying the last changes while the pods are paused");
         let mapped = &mapped_inodes(&context.users()?);
         let selection = Selection {
-            since: base.changed_since,
-            may_be_torn: base.may_be_torn,
+            since: parent.changed_since,
+            may_be_torn: parent.may_be_torn,
             mapped,
         };
-        // Copying may use only a part of the pause's time limit.
+        // Copying gives up before the pause runs out. That failure only means that no view is
+        // possible, so another pass can follow. A pause that runs out would fail the backup.
         let budget = self.max_pause * 3 / 4;
         let staged = view::stage(
             source,
             context.control,
-            earlier,
+            previous_index,
             &selection,
             &mut spool,
             budget,
@@ -286,16 +293,16 @@ impl Passes<'_> {
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
         Ok(ConsistentDraft {
-            id: self.upload(connection, &view, base.id, DRAFT, scan.bytes)?,
+            id: self.upload(connection, &view, parent.id, DRAFT, scan.bytes)?,
             scan,
             view: Some(view),
         })
     }
 
-    /// Runs a paused pass. `earlier` is the volume's metadata from the previous scan.
+    /// Runs a paused pass. `previous_index` is the volume's metadata from the previous scan.
     fn paused_pass(
         &self,
-        earlier: Option<&Index>,
+        previous_index: Option<&Index>,
         parent: &str,
     ) -> Result<ConsistentDraft, JobError> {
         let Self {
@@ -308,8 +315,9 @@ impl Passes<'_> {
         // Make restic read the memory-mapped and the recently changed files again, because the live
         // pass may have read them in the middle of a write.
         touch(source, control, &mapped, Some(self.recent_since))?;
-        let before = match earlier {
-            Some(_) => self.scan_and_index(earlier)?,
+        // Scan before and after the upload, to prove that nothing wrote to the volume in between.
+        let before_upload = match previous_index {
+            Some(_) => self.scan_and_index(previous_index)?,
             // The previous scan could not build an index, so this one does not try. The error only
             // stands for the absent index, and is never reported.
             None => IndexedScan {
@@ -325,16 +333,16 @@ impl Passes<'_> {
             DRAFT,
             abort_if_overdue,
         )?;
-        let after = scan_volume(source, control)?;
+        let after_upload = scan_volume(source, control)?;
         let elapsed = pause.elapsed()?;
         drop(pause);
-        if after.fingerprint != before.scan.fingerprint {
+        if after_upload.fingerprint != before_upload.scan.fingerprint {
             return Err(JobError::Changed);
         }
         // As in `staged_pass`, mark the memory-mapped files as changed for the next backup.
         touch(source, control, &mapped, None)?;
         self.total_pause.set(self.total_pause.get() + elapsed);
-        self.accept_draft(draft, before)
+        self.accept_draft(draft, before_upload)
     }
 
     /// Tags the draft as a backup, normally with `restic tag`.
@@ -400,9 +408,11 @@ impl Passes<'_> {
         require_complete(draft)
     }
 
-    /// The extended attributes of unchanged files are taken from `earlier`.
-    fn scan_and_index(&self, earlier: Option<&Index>) -> Result<IndexedScan, JobError> {
-        view::scan_and_index(&self.source, self.context.control, earlier, |_| Ok(None))
+    /// The extended attributes of unchanged files are taken from `previous_index`.
+    fn scan_and_index(&self, previous_index: Option<&Index>) -> Result<IndexedScan, JobError> {
+        view::scan_and_index(&self.source, self.context.control, previous_index, |_| {
+            Ok(None)
+        })
     }
 
     /// Accepts a draft that is known to contain the volume in `state`.

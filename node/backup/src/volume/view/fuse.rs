@@ -4,10 +4,10 @@
 //!
 //! The server's threads exit when that namespace and the mount's descriptor are gone.
 //!
-//! A view's *index* has the metadata of every file, and `by_name` lists the index's records by
-//! parent directory and name. The view's *spool* has copies of only the files that changed since
-//! the last backup. The other files are read from the live volume. If such a read finds that the
-//! file has changed since the view was taken, the view is *stale*, and the job kills restic.
+//! A view has the metadata of every file in its *index*, but has copies of only the files that
+//! changed since the last backup. The other files are read from the live volume. If such a read
+//! finds that the file has changed since the view was taken, the view is *stale*, and the job kills
+//! restic.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -52,6 +52,7 @@ impl Connection {
             let descriptor = device.as_raw_fd().to_string();
             for (key, value) in [
                 ("fd", descriptor.as_str()),
+                // The mode is octal, and says that the root is a directory.
                 ("rootmode", "40000"),
                 ("user_id", "0"),
                 ("group_id", "0"),
@@ -68,8 +69,9 @@ impl Connection {
         open().map_err(ViewError::Fuse)
     }
 
-    /// Starts to serve `view`, and returns the mount. The server holds only a weak reference, so an
-    /// unkillable reader cannot keep the spool alive. Every request fails once the view is dropped.
+    /// Starts to serve `view`, and returns the mount. The server holds only a weak reference to the
+    /// view. Otherwise a restic process that cannot be killed would keep the view's file copies on
+    /// disk. Every request fails once the view is dropped.
     pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, ViewError> {
         let server = Server {
             view: Arc::downgrade(view),
@@ -177,6 +179,7 @@ impl fuser::Filesystem for Server {
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let found = self.with_view(parent, |view, parent| {
+            // `by_name` has the positions of the index's records, sorted by parent and name.
             let key = (parent, name.as_bytes());
             let Ok(rank) = view
                 .by_name
@@ -205,6 +208,7 @@ impl fuser::Filesystem for Server {
     }
 
     fn readlink(&self, _: &Request, node: INodeNo, reply: ReplyData) {
+        // `details` has the metadata that few files have: symlink targets and extended attributes.
         let target = self.with_view(node, |view, inode| {
             let details = view.index.details.get(&inode).ok_or(Errno::EIO)?;
             Ok(details.target.clone())
@@ -216,7 +220,8 @@ impl fuser::Filesystem for Server {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        // Bypass the page cache, which already holds the volume's own files.
+        // Bypass the page cache. It already caches the volume's own files, and would hold the same
+        // data a second time.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 

@@ -20,8 +20,9 @@ use crate::error::ViewError;
 /// The largest size of an index, in bytes. It protects the daemon's memory, since a tenant decides
 /// how many files a volume has. The limit suffices for about 500,000 files.
 pub(crate) const MAX_BYTES: usize = 64 << 20;
-/// Some file systems store whole seconds, so a file that changed within this many seconds before an
-/// earlier walk may have changed again without getting a new ctime.
+/// A walk reuses data from an earlier index if a file's ctime is the same. But some file systems
+/// store only whole seconds, so a file can change twice and keep its ctime. A ctime within this
+/// many seconds before the earlier walk is therefore not trusted.
 const GRANULARITY_SECONDS: i64 = 2;
 /// This attribute is omitted, because the kernel would return the label of the FUSE mount.
 const SELINUX_LABEL: &str = "security.selinux";

@@ -140,7 +140,9 @@ fn take_view(
     let mut spool = Spool::new(top.parent().unwrap(), |_| reserve)?;
     let selection = Selection {
         since,
+        // Assume that the last backup may have caught files in the middle of a write.
         may_be_torn: true,
+        // No pod has mapped a file into memory for writing.
         mapped: &BTreeSet::new(),
     };
     let (scan, index) = stage(top, &control, &earlier, &selection, &mut spool, budget)?;
@@ -162,8 +164,8 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
     }
     let changes = || proptest::collection::vec((0..12_u8, 0..8_u8, 0..8_u8), 0..30);
     proptest!(ProptestConfig::with_cases(48), |(before in changes(), after in changes(), copies_all: bool)| {
-        // Build a volume from the changes in `before`. The device has a minor number that needs
-        // more than 16 bits.
+        // Build a volume from the changes in `before`. It also gets a device file with a large
+        // minor number, which tests how the view encodes device numbers.
         let (_disk, top) = volume();
         let device = rustix::fs::makedev(259, 70_000);
         let kind = rustix::fs::FileType::BlockDevice;
@@ -173,6 +175,7 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
         let since = if copies_all { 0 } else { i64::MAX };
         let (scan, view) = take_view(&top, since, 0, BUDGET).unwrap();
         let mut expected = describe(&top);
+        // The scan made with the view must match a separate scan of the directory.
         prop_assert_eq!(scan.fingerprint, crate::volume::scan::scan(&top, &Control::default()).unwrap().fingerprint);
 
         // Change the volume again, and then read everything through the mounted view.
@@ -202,6 +205,7 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
 fn copying_stops_at_the_limits_on_space_and_time() {
     let (_disk, top) = volume();
     fs::write(top.join("file"), "contents").unwrap();
+    // Returns the reason why no view could be taken, or "" if one was taken.
     let obstacle = |reserve, budget| match take_view(&top, 0, reserve, budget) {
         Err(JobError::NoView(obstacle)) => format!("{obstacle:?}"),
         result => result.map(|_| String::new()).unwrap(),
