@@ -29,7 +29,7 @@ use crate::{CniError, Network, Settings, builtin, chain, failed, invoke, netns};
 pub(crate) const MAX_RETRIES: u32 = 100;
 const PARALLEL_RETRIES: usize = 4;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit of GC. It is short because the specification forbids an ADD or a DEL meanwhile.
+/// The time limit of CNI's GC command. It is short because every ADD and DEL must wait for GC.
 const GC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod to connect.
@@ -53,7 +53,7 @@ struct Entry {
     /// Held while a DEL runs for this attachment.
     del_lock: Arc<tokio::sync::Mutex<()>>,
     retries: u32,
-    /// Whether the record was written by an earlier daemon.
+    /// Whether the record was written before the node daemon last started.
     is_inherited: bool,
 }
 
@@ -81,7 +81,8 @@ impl Attachments {
             });
         }
         for mut record in records {
-            // An interrupted ADD is not live, and a reboot removes the network namespace.
+            // A DEL is due if the ADD did not finish, or if a reboot has removed the pod's network
+            // namespace.
             record.released = !record.is_live() || !netns::exists(&record.netns);
             entries.insert(
                 record.container_id.clone(),
@@ -162,6 +163,8 @@ impl Attachments {
         network: Network,
         mut request: Request<'_>,
     ) -> Result<Vec<IpAddr>, CniError> {
+        // Remove the pod's earlier attachments. A failure stops this ADD only if the ADD would run
+        // the same plugins again.
         if let Err(error) = self.delete(request.uid).await
             && self.would_repeat_undeleted_add(request.uid, &network)
         {
@@ -204,11 +207,12 @@ impl Attachments {
         added
     }
 
-    /// Whether the pod has an attachment left whose plugins are all in `network`. They must not run
-    /// again, because each attempt could leak another address.
+    /// Whether an ADD for `network` would run again all the plugins whose DEL has failed for an
+    /// earlier attachment of this pod. Those plugins may still hold the pod's earlier address, and
+    /// each further ADD could leak another one.
     ///
-    /// A record from an earlier daemon does not count, because a DEL that fails after a reboot must
-    /// not keep the pod from starting.
+    /// A record from before the daemon's start does not count, because a DEL that fails after a
+    /// reboot must not keep the pod from starting.
     fn would_repeat_undeleted_add(&self, uid: &str, network: &Network) -> bool {
         self.entries.lock().values().any(|entry| {
             let mut undeleted = entry.record.network.plugins.iter();

@@ -232,6 +232,7 @@ fn load(path: &Path) -> Result<Network, ConfigError> {
     } else if !is_true(&object, "loadOnlyInlinedPlugins") {
         // Further plugins may be configured in a directory that is named after the network.
         let plugin_files = files(&path.with_file_name(&header.name), &["conf"])?;
+        // One file more than the limit is enough for `validate_plugins` to refuse the list.
         for file in plugin_files.iter().take(MAX_PLUGINS + 1) {
             plugins.push(read_object(file)?);
         }
