@@ -159,8 +159,8 @@ fn listen(
 /// task of its own.
 ///
 /// After `stop` is cancelled, the socket stays open until the pending queries are answered. New
-/// queries are served meanwhile, because with SO_REUSEPORT the kernel keeps sending a share of the
-/// datagrams to every open socket.
+/// queries are served meanwhile, even if a newer DNS process already listens on the same port. With
+/// SO_REUSEPORT, the kernel keeps sending a share of the datagrams to every open socket.
 async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, stop: CancellationToken) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM.into()];

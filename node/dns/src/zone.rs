@@ -200,22 +200,27 @@ impl Zone {
     /// by its dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the
     /// address a hostname.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
-        let (mut named, mut unnamed) = (Vec::new(), Vec::new());
+        let (mut proper_names, mut dashed_names) = (Vec::new(), Vec::new());
         let dashed_ip = dashed(ip);
         let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
         for (_, label, service) in from.take_while(|(address, ..)| *address == ip) {
             let names = if **label == dashed_ip {
-                &mut unnamed
+                &mut dashed_names
             } else {
-                &mut named
+                &mut proper_names
             };
             names.push(Data::Ptr(host_name(label, service)));
-            // The empty label of a cluster IP sorts first.
+            // A cluster IP has an empty label, which sorts first. Stopping here leaves out the
+            // Services that list the same address as an endpoint.
             if label.is_empty() {
                 break;
             }
         }
-        if named.is_empty() { unnamed } else { named }
+        if proper_names.is_empty() {
+            dashed_names
+        } else {
+            proper_names
+        }
     }
 
     /// Answers for a name in a Service's domain. `below` has the labels before the Service's name:
@@ -239,6 +244,8 @@ impl Zone {
             let target = external.trim_end_matches('.').to_owned();
             return found_if(is_followed, || vec![Data::Cname(target)]);
         }
+        // The Service's own name stands for its cluster IPs, or if it is headless for its ready
+        // endpoints. A single label selects the endpoints of that name.
         let (hosts, port_name) = match *below {
             [] => (records.hosts_of_service_name(), None),
             [label] => (records.with_label(label), None),
@@ -251,6 +258,7 @@ impl Zone {
             }
             _ => return Answer::NoName,
         };
+        // Ports matter only if the name has a port, or if the query asks for SRV records.
         let ports = if port_name.is_some() || query_type == QueryType::Srv {
             MatchingPorts::find(hosts, port_name)
         } else {
@@ -291,7 +299,7 @@ struct PortName<'a> {
 /// The port numbers that match a query, for each host.
 #[derive(Default)]
 struct MatchingPorts {
-    /// The key is the address of a host's list of ports. The hosts of one EndpointSlice share one
+    /// The key is the pointer to a host's list of ports. The hosts of one EndpointSlice share one
     /// list, so each list is searched only once.
     by_list: HashMap<*const Port, BTreeSet<u16>>,
 }
