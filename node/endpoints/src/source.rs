@@ -65,7 +65,7 @@ impl Source {
 
 /// An update from either source, or news about the agent.
 enum Signal {
-    /// The agent is running, and has no update.
+    /// The agent is running, and has no update. This restarts the timeout for its silence.
     Alive,
     /// The agent has no feed, so the watches must start.
     Unavailable,
@@ -105,8 +105,8 @@ impl Switch {
                     tracing::info!(
                         "the node daemon is down or has no feed: watching Services on the API server"
                     );
-                    // Reconnect to the agent. If it was only paused, it would otherwise resume its
-                    // old stream, and not start with full lists.
+                    // An agent that was only paused would continue its old stream, but each source
+                    // must begin with full lists. A new connection makes it send them.
                     self.agent = self.reader.clone().agent_signals();
                     self.watches = Some(self.reader.watches());
                 }
@@ -126,9 +126,10 @@ struct Reader {
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// Whether the agent waits for `highest_revision`, the reply to its `Ready` message. The agent
-    /// lets its feed catch up to that revision before it sends its lists. The reply is sent before
-    /// the next read, by which time the watches have stopped.
+    /// Whether the agent has sent `Ready`, and waits for `highest_revision` as the reply. The
+    /// agent's feed may be behind the watches, and its lists would then undo changes that this
+    /// process has already seen. So the agent lets its feed catch up to that revision first. The
+    /// reply is sent before the next read, by which time the watches have stopped.
     owes_revision: bool,
 }
 
@@ -156,7 +157,7 @@ impl Reader {
             },
         };
         if connection.owes_revision {
-            // Each revision is reported once, so reset the value.
+            // Reset the value, so that the next reply covers only the watches that run later.
             let revision = self.highest_revision.swap(0, Relaxed);
             connection.socket.write_u64(revision).await?;
         }
