@@ -5,20 +5,20 @@
 //! If a deadline passes, an *enforcer*, which is a process outside the daemon, kills the pod. The
 //! task that runs a pod's containers, its *actor*, asks the ledger for the pod's [`Permit`].
 //!
-//! A pod gets a deadline and a record on disk before any renewal lists it. The pod keeps both until
-//! it has released its volumes, or until it has opted out and a renewal no longer lists it. So a
-//! listed pod never runs without a deadline, even after a reboot, with a stale cache, or after a
-//! lost response.
+//! If the renewals stop, the control plane lets the listed pods run elsewhere. So a listed pod must
+//! never run here without a deadline, even after a reboot, with a stale cache, or after a lost
+//! response. A pod therefore gets a deadline and a record on disk before any renewal lists it. Both
+//! stay until the pod has released its volumes, or has opted out and a renewal no longer lists it.
 //!
 //! After a renewal, a new or stopped pod is read from the API server, to confirm that it still
 //! belongs to this node. A pod's permit changes as follows:
 //!
 //! ```text
 //! the pod opts in                               Unconfirmed
-//! a renewal lists it, and a read finds it       Granted
+//! a renewal lists it, and it is confirmed       Granted
 //! its deadline passes without a renewal         Expired
 //! an enforcer has killed it                     Stopped
-//! a renewal succeeds, and a read finds it       Granted
+//! a renewal succeeds, and it is confirmed       Granted
 //! ```
 
 mod renewal;
@@ -40,8 +40,8 @@ use tokio::sync::{Notify, watch};
 use crate::settings::Settings;
 pub use renewal::Renewal;
 
-/// A directory in the node's data directory. Each pod has a file there, named by its UID, that
-/// contains `NAMESPACE/NAME`.
+/// The directory of the records, in the node's data directory. A record is a file that is named by
+/// the pod's UID and contains `NAMESPACE/NAME`.
 const DIRECTORY: &str = "fencing";
 
 /// Whether a pod may run.
@@ -122,7 +122,8 @@ impl Ledger {
             // `follow`.
             let text = std::fs::read_to_string(file.path()).unwrap_or_default();
             let (namespace, name) = text.split_once('/').unwrap_or(("default", &uid));
-            // A reboot has removed the deadline. A deadline of zero has always passed.
+            // If a reboot has removed the deadline, mark the pod as expired. Deadlines count from
+            // the machine's boot, so zero is in the past.
             if deadlines.term(&uid).is_none() {
                 deadlines.set(&uid, Duration::ZERO)?;
             }
@@ -197,6 +198,7 @@ impl Ledger {
             Term::Expired(_) => Permit::Expired,
             Term::Stopped => Permit::Stopped,
         };
+        // A killed pod may get a new deadline only once its actor knows of no container either.
         let is_fully_stopped = permit == Permit::Stopped && !has_containers;
         if !is_fully_stopped {
             entry.actor = Actor::Active;

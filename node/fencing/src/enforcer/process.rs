@@ -6,8 +6,8 @@
 //! pod is overdue, the process stops feeding the watchdog device, so the machine is reset if the
 //! pod cannot be stopped.
 //!
-//! The loop must never block, so it touches only the run directory and cgroups, and writes no log.
-//! Each expired pod is stopped by its own thread.
+//! The loop must never block, or the watchdog would reset the machine. So it touches only the run
+//! directory and cgroups, and writes no log. Each expired pod is stopped by its own thread.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -45,6 +45,7 @@ pub fn main(path: &Path) -> io::Result<()> {
         id: order.id,
         process: Process::of(std::process::id().cast_signed()).ok_or(ErrorKind::NotFound)?,
         at: now(),
+        // `arm_watchdog` fills in these two fields if the order has a watchdog.
         watchdog: Ok(Duration::ZERO),
         stops_on_close: false,
     };
@@ -80,7 +81,8 @@ pub fn main(path: &Path) -> io::Result<()> {
                 return Ok(());
             }
         }
-        // 4. Write the heartbeat, unless the status file may belong to a successor by now.
+        // 4. Write the heartbeat. Skip it after a withdrawal, because the daemon may have started a
+        // new enforcer, which writes the same status file.
         if !is_withdrawn {
             status.at = now();
             // If this write fails, the daemon considers the enforcer frozen and replaces it, which
@@ -174,6 +176,7 @@ fn enforce(
 /// volume, and it has been recorded that `deadline` was enforced.
 fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
     let hierarchy = Hierarchy::detect();
+    // The pod's QoS class is not known here, so try its cgroup in each of the three classes.
     let groups = [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
         .map(|qos| pod_group(&node.cgroup_parent, qos, uid));
     for group in &groups {
@@ -184,7 +187,8 @@ fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
             _ = std::fs::write(freezer.join("freezer.state"), "THAWED");
         }
     }
-    // A process that is blocked on a volume dies only after the abort.
+    // A process that waits for an unresponsive file server may survive the kill until its mount is
+    // aborted. So abort the mounts before checking that the processes are gone.
     let pod_directory = node.kubelet_dir.join("pods").join(uid);
     if caravel_volumes::shared::abort(&pod_directory, &KernelMounter).is_err() {
         return false;

@@ -30,8 +30,8 @@ pub struct Renewal {
     /// The renewal no longer lists them. Once it has succeeded, they are *released*: their
     /// deadlines and entries are deleted.
     opted_out: BTreeSet<String>,
-    /// The pods' new deadline if the renewal succeeds. It is measured from a time before the
-    /// request was sent.
+    /// The pods' new deadline if the renewal succeeds. It is computed before the request is sent,
+    /// so that a slow response cannot let the pods run longer than the leader waits.
     deadline: Duration,
 }
 
@@ -56,7 +56,8 @@ impl Ledger {
     }
 
     /// Prepares a renewal. Call it before the request is sent. `watchdog` is the timeout of the
-    /// machine's watchdog device, as [`crate::Enforcer::ensure`] returns it.
+    /// machine's watchdog device, as [`crate::Enforcer::ensure`] returns it. The leader's wait is
+    /// extended by that time.
     pub fn begin(&self, watchdog: Duration) -> Renewal {
         let entries = self.entries.lock();
         let (listed, opted_out) = entries
@@ -76,9 +77,9 @@ impl Ledger {
     /// pods, from the API server's response. Returns the pods that the caller must read and
     /// [`Self::confirm`].
     ///
-    /// A new or stopped pod may start only after such a read. The Lease alone is not enough,
-    /// because the leader may meanwhile have revoked the pod, deleted it, and removed the
-    /// revocation from the Lease again.
+    /// A new or stopped pod may start only after such a read. While the node was not renewing, the
+    /// leader may have revoked the pod, deleted it, and then removed its UID from the Lease. The
+    /// pod is then missing from `revoked`, and only the read shows that it is gone.
     pub fn extend(
         &self,
         renewal: &Renewal,
@@ -104,8 +105,9 @@ impl Ledger {
                     self.deadlines.set(uid, renewal.deadline)?;
                     !entry.is_confirmed || renewal.opted_out.contains(uid)
                 }
-                // The pod was killed. It can resume only after its actor, the task that runs the
-                // pod, has noticed that.
+                // The pod was killed. While its actor, the task that runs the pod, is `Active`, the
+                // actor has not noticed that, and the pod must not resume. Otherwise the pod is
+                // read, so that `confirm` can resume or release it.
                 (Term::Stopped, false) => entry.actor != Actor::Active,
                 // A revoked pod stays stopped. A pod whose deadline has passed must be killed first.
                 (Term::Stopped, true) | (Term::Expired(_), _) => false,
@@ -129,7 +131,7 @@ impl Ledger {
             return Ok(());
         };
         match (self.term(uid), entry.actor) {
-            // `extend` has already moved this pod's deadline.
+            // `extend` has already moved this pod's deadline, so it is only marked as confirmed.
             (Term::Valid(_), _) if is_own => {}
             // The actor has seen the pod stopped, and waits to run it again.
             (Term::Stopped, Actor::Waiting) if is_own => {
