@@ -122,8 +122,8 @@ impl ImageStore {
         for endpoint in
             registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
         {
-            // Each attempt has a login and its *proofs*, which are strings that identify the
-            // credential. They are stored with a private image, to decide which pods may use it.
+            // Each attempt has a login and its *proofs*: strings that identify the credential (see
+            // `Pull::run`). The last attempt uses the login of `registries.yaml`, if there is one.
             let mut attempts: Vec<(Option<Login>, Vec<String>)> = credentials
                 .iter()
                 .map(|credential| (Some(credential.login.clone()), credential.proofs()))
@@ -248,9 +248,10 @@ impl Pull<'_> {
     /// needed, the proofs are stored with the image, and only pods with the same credentials may
     /// use the image.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
+        // Where the downloaded layers came from.
         let mut origins = BTreeSet::new();
         // The OCI index of a shared image, which is kept so that peers can pull by its digest.
-        let mut index = None;
+        let mut index_for_peers = None;
         let Resolved {
             top_digest,
             stored_manifest_digest,
@@ -261,7 +262,7 @@ impl Pull<'_> {
                 let manifest_digest = self.fetch_documents(&top_digest).await?;
                 let has_index = top_digest != manifest_digest;
                 if has_index && self.repository.is_anonymous() {
-                    index = self.cached_document(&top_digest).await?;
+                    index_for_peers = self.cached_document(&top_digest).await?;
                 }
                 let by_digest = Reference {
                     digest: Some(top_digest.clone()),
@@ -292,7 +293,7 @@ impl Pull<'_> {
         if self.name.digest.is_none() {
             references.push(self.name.to_string());
         }
-        // The registry never asked for the login, so every pod may use the image.
+        // If the registry never asked for the login, every pod may use the image.
         if !self.repository.has_sent_login() {
             proofs.clear();
         }
@@ -310,7 +311,7 @@ impl Pull<'_> {
                 self.lease,
             )
             .await?;
-        self.store.store_index_for_peers(index).await;
+        self.store.store_index_for_peers(index_for_peers).await;
         // The pull has succeeded, so no retry needs the cached documents.
         let cached_paths = std::mem::take(&mut *lock(&self.cached_paths));
         spawn_blocking(move || {
@@ -366,9 +367,10 @@ impl Pull<'_> {
         })
     }
 
-    /// If the store has pulled the image `digest` from this repository before, pins the image and
-    /// returns the digest of its manifest. An image from another repository does not count, so a
-    /// registry cannot gain access to a private image merely by naming its digest.
+    /// If the store has pulled the image `digest` from this repository before, protects the image
+    /// from garbage collection, and returns the digest of its manifest. An image from another
+    /// repository does not count. Otherwise a pod could get someone else's private image from the
+    /// store, by pulling from a registry that merely announces that image's digest.
     async fn pin_if_stored(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();
@@ -393,8 +395,8 @@ impl Pull<'_> {
         self.store.put_documents(manifest, config, self.lease).await
     }
 
-    /// Returns the path at which a document is cached. The path is pinned, and is noted for
-    /// deletion after a successful pull.
+    /// Returns the path at which a document is cached. The path is protected from garbage
+    /// collection, and is noted for deletion after a successful pull.
     async fn document_path(&self, digest: &str) -> Result<PathBuf, Failure> {
         let path = ingest::path(
             self.store.inner.blobs.download_directory(),

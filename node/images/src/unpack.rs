@@ -70,7 +70,7 @@ pub(crate) struct IndexEntry {
     pub moves_existing_tags: bool,
     /// Whether the image may be sent to any node, because no credential was needed to get it.
     pub is_shared: bool,
-    /// Whether the tag's digest came from a peer, and was not confirmed by the registry.
+    /// Whether the tag's digest came from another node, and was not confirmed by the registry.
     pub is_peer_tag: bool,
 }
 
@@ -133,8 +133,8 @@ impl ImageStore {
         .await
     }
 
-    /// Adds an image to the index, as `entry` describes. All its layers must be staged or
-    /// published. The work stops when the future is dropped.
+    /// Adds an image to the index, as `entry` describes. All its layers must be staged or have
+    /// their final names. The work stops when the future is dropped.
     pub(crate) async fn commit(
         &self,
         manifest_digest: String,
@@ -158,7 +158,7 @@ impl ImageStore {
             if !is_indexed {
                 store.publish_layers(&manifest_digest, &caller)?;
             }
-            // An image that every pod may already use needs no credentials.
+            // If every pod may already use this image, do not restrict it to these credentials.
             if !entry.proofs.is_empty()
                 && store.is_usable_by_all_pods(&manifest_digest, &entry.references)?
             {
@@ -183,7 +183,8 @@ impl ImageStore {
                     index.share(&manifest_digest, &references);
                 }
             })?;
-            // Reading the index again clears the cached images, whose references are now outdated.
+            // `image` answers from a cache, which still has the old references. `index` notices
+            // that the index file has changed, and clears that cache.
             store.index()?;
             store.image(&manifest_digest)
         })
@@ -235,9 +236,10 @@ impl StoreState {
         Ok((work, root))
     }
 
-    /// Gives the image's staged layers their final names. If necessary, it also builds an
-    /// extra layer that restores the attributes of directories for which a layer's tar has no
-    /// entry.
+    /// Gives the image's staged layers their final names, and builds an extra top layer if needed.
+    ///
+    /// A tar may list `tmp/file` but not `tmp/`. That layer's `tmp/` then gets default attributes,
+    /// which hide the mode and owner of `tmp/` in a lower layer. The extra layer restores them.
     fn publish_layers(&self, manifest_digest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
         let (_, config) = self.documents(manifest_digest)?;
         let layers = config

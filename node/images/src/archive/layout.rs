@@ -32,7 +32,7 @@ pub enum LayoutError {
     Name(#[from] InvalidReference),
 }
 
-/// Manifest digests, each with its references.
+/// Each image's manifest digest, with the image's names, such as `NAME:TAG` and `NAME@DIGEST`.
 type Images = Vec<(String, Vec<String>)>;
 /// The digests of the archive's files, by their paths in the archive.
 type Files = BTreeMap<PathBuf, String>;
@@ -55,6 +55,7 @@ pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Ima
         {
             oci_images
         }
+        // `index.json` is absent or unreadable, or lacks some names.
         (_, Some(docker_images)) => docker_images,
     };
     // An image without a name is stored under its digest.
@@ -130,9 +131,9 @@ fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutErro
     let index: Document = parse(blobs, "index.json", digest)?;
     let mut images = Vec::new();
     let mut seen_names = BTreeSet::new();
+    // Try the entries that may suit this machine first, the best one leading. Then try all named
+    // entries, whatever their platform. The loop skips those whose name it has already seen.
     let mut entries = platform::candidates(&index.manifests);
-    // `entries` starts with those that may suit this machine, best first. A named entry for another
-    // platform is still tried if no earlier entry has the same name.
     entries.extend(
         index
             .manifests

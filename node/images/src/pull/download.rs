@@ -64,7 +64,7 @@ pub(super) struct LayerSources<'a> {
 
 impl LayerSources<'_> {
     /// Downloads and stages the missing layers of a stored manifest, and returns where they came
-    /// from. `swarm` has the peers to try first.
+    /// from. `swarm` is the set of peers to try before the registry.
     pub async fn download_layers(
         &self,
         manifest: &str,
@@ -105,7 +105,7 @@ impl LayerSources<'_> {
         inventories: Option<&Inventories<'_>>,
     ) -> Result<Option<Origin>, Failure> {
         let store = &self.store.inner;
-        // This call only validates the digest.
+        // `path` fails for a malformed digest. Its result is not needed.
         store.blobs.path(&blob.digest)?;
         let limit = store.settings.limits.bytes;
         if blob.size > limit {
@@ -180,7 +180,8 @@ impl LayerSources<'_> {
         }
     }
 
-    /// Returns the complete and verified blob.
+    /// Returns the complete and verified blob. If a resumed download has the wrong digest, it is
+    /// repeated once from the start. Any other wrong digest is an error.
     async fn download(
         &self,
         registry: &Repository,
@@ -197,8 +198,8 @@ impl LayerSources<'_> {
                 spawn_blocking(move || partial.delete()).await;
                 return Err(mismatch.into());
             }
-            // A power cut may have damaged the part from an earlier attempt, so start again from
-            // zero.
+            // The file began with bytes from an earlier pull, which a power cut may have damaged.
+            // Empty the file, and download the whole blob.
             partial = self.on_disk(partial, PartialDownload::clear).await?;
         }
     }
@@ -213,8 +214,8 @@ impl LayerSources<'_> {
     ) -> Result<PartialDownload, Failure> {
         let mut retry = Retry::new();
         while partial.length() < blob.size {
-            let before = partial.length();
-            let mut body = registry.blob(blob, before).await?;
+            let resumed_at = partial.length();
+            let mut body = registry.blob(blob, resumed_at).await?;
             // Write the response to disk in batches, until it ends or the connection breaks.
             let read_error = loop {
                 let mut batch = Vec::with_capacity(2 * WRITE_BATCH_BYTES);
@@ -232,7 +233,7 @@ impl LayerSources<'_> {
                     Err(error) => break Some(error),
                 }
             };
-            if partial.length() > before {
+            if partial.length() > resumed_at {
                 retry.progress();
             }
             // A manifest may overstate the size, so a shorter blob is complete if its digest

@@ -71,6 +71,7 @@ pub(super) struct Swarm<'a> {
     pub repository: String,
     limits: PeerLimits,
     pub candidates: Vec<Peer>,
+    /// The latest error of each peer, by name. It may be a harmless one, such as being busy.
     failures: Mutex<BTreeMap<String, PeerError>>,
 }
 

@@ -154,7 +154,8 @@ fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
     let schemes = match address.plain_http {
         Some(plain_http) => vec![plain_http],
         None if !prefers_http(&address.host) => vec![HTTPS],
-        // On loopback both are tried. HTTPS comes first only if the host has TLS settings.
+        // On loopback with a port other than 443, both are tried. HTTPS comes first only if the
+        // host has TLS settings.
         None if base.tls == TlsFiles::default() => vec![HTTP, HTTPS],
         None => vec![HTTPS, HTTP],
     };

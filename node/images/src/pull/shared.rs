@@ -2,8 +2,9 @@
 //! peer *shares* only the images that it pulled without credentials.
 //!
 //! If the pod or a registry has given a digest, everything is verified against it. A tag without a
-//! digest is accepted only if all the trusted peers that have the tag agree on its image. Such a
-//! tag never replaces a tag that this node already has, and is not offered to other nodes.
+//! digest is looked up only on *trusted* peers, which are the nodes with the `image-source` label.
+//! All of them that have the tag must agree on its image. Such a tag never replaces a tag that this
+//! node already has, and is not offered to other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,9 +47,10 @@ pub(super) async fn pull(
         digest: name.digest.clone().or(registry_digest),
         ..name.clone()
     };
+    // The `Swarm` is the set of peers that this pull can request data from.
     let swarm = Swarm::new(store, peers, &wanted, PeerLimits::WITHOUT_REGISTRY).await;
-    // `top_digest` identifies an index or a manifest. `resolved_by` is the peer that resolved the
-    // tag.
+    // `top_digest` identifies the document that the name points to: a multi-platform index, or a
+    // single manifest. `resolved_by` is the peer that resolved the tag, if no digest was known.
     let (top_digest, resolved_by) = match &wanted.digest {
         Some(digest) => (digest.clone(), None),
         None => {
@@ -89,6 +91,7 @@ pub(super) async fn pull(
         references,
         // No credentials are required, so any pod may use the image.
         proofs: Vec::new(),
+        // A tag that a peer resolved must not replace a tag that this node already has.
         moves_existing_tags: resolved_by.is_none(),
         is_shared: true,
         is_peer_tag: resolved_by.is_some(),
@@ -120,7 +123,7 @@ fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
         .partition(|(_, offer)| platform::runs_here(&offer.platform));
     // An offer has a manifest only if the peer shares the image.
     let is_shared = |offer: &Offer| offer.manifest.is_some();
-    let Some((first, agreed)) = native.iter().find(|(_, offer)| is_shared(offer)) else {
+    let Some((first, first_offer)) = native.iter().find(|(_, offer)| is_shared(offer)) else {
         // No peer shares a usable image. If one shares it for another platform, say so.
         return match foreign.iter().find(|(_, offer)| is_shared(offer)) {
             Some((peer, offer)) => Err(wrong_platform_message(
@@ -131,8 +134,8 @@ fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
         };
     };
     // Even a peer that does not share its image can contradict the others.
-    match native.iter().find(|(_, offer)| offer.id != agreed.id) {
-        None => Ok(Some(agreed.id.clone())),
+    match native.iter().find(|(_, offer)| offer.id != first_offer.id) {
+        None => Ok(Some(first_offer.id.clone())),
         Some((second, _)) => Err(format!(
             "nodes {first} and {second} have different images under this tag: use a digest or a new tag, or remove the wrong image"
         )),

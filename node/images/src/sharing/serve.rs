@@ -1,11 +1,12 @@
 //! Serves images from this node's image store to a peer (another node).
 //!
-//! An image's index, manifest and configuration are sent only if the image is *shared*: imported,
-//! or pulled without any credential.
+//! An image's OCI index, manifest and configuration are sent only if the image is *shared*:
+//! imported, or pulled without any credential.
 //!
-//! A layer is sent only for a valid *ticket*: a hash of the peer's name and the layer's diff ID. A
-//! ticket proves that the peer has read the image's configuration. If the image is not shared, the
-//! request must also name the image's repository.
+//! A layer is sent only for a valid *ticket*: a hash of the peer's name and the layer's diff ID
+//! (the digest of its uncompressed tar). The diff IDs are listed in the image's configuration, so a
+//! ticket proves that the peer has read that configuration. If the image is not shared, the request
+//! must also name the image's repository.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,6 +42,7 @@ impl ImageStore {
                 tickets,
             } => {
                 let layers = store.layers_for(peer, repository)?;
+                // A layer can be sent only if its tar can be rebuilt (see `upload`).
                 let can_send = |ticket: &&String| {
                     let Some(diff_id) = layers.get(*ticket) else {
                         return false;
@@ -87,18 +89,20 @@ impl StoreState {
         }))
     }
 
-    /// Returns the index, manifest or configuration with this digest, if it belongs to a shared
+    /// Returns the OCI index, manifest or configuration with this digest, if it belongs to a shared
     /// image of `repository`.
     fn document(&self, repository: &str, digest: &str) -> Result<Response, StoreError> {
+        // The store's own index maps image names to the digests of their manifests.
         let index = self.index()?;
         let shares_document = |(name, manifest_digest): (&String, &String)| {
             if index::repository(name) != repository || !index.is_shared(name, manifest_digest) {
                 return false;
             }
-            let index_digest = name.split_once('@').map(|(_, after)| after);
-            // An image's ID is the digest of its configuration.
+            let digest_in_name = name.split_once('@').map(|(_, after)| after);
+            // The three comparisons find the manifest, the OCI index (named as `repo@digest`), and
+            // the configuration, whose digest is the image's ID.
             manifest_digest == digest
-                || index_digest == Some(digest)
+                || digest_in_name == Some(digest)
                 || self
                     .image(manifest_digest)
                     .is_ok_and(|image| image.id == digest)
@@ -135,9 +139,9 @@ impl StoreState {
             .collect())
     }
 
-    /// Returns the layer as a zstd-compressed tar, or `None` if it has no tar-split *record*. The
-    /// tar is rebuilt from the unpacked files and that record, which holds everything in the tar
-    /// except the files' contents.
+    /// Returns the layer as a zstd-compressed tar. The tar is rebuilt from the unpacked files and
+    /// the layer's tar-split *record*, a file that holds everything in the tar except the files'
+    /// contents. Returns `None` if the layer has no record.
     fn upload(&self, diff_id: String) -> Result<Response, StoreError> {
         let root = self.layer_path(&diff_id)?;
         let record = self.tar_split_path(&diff_id)?;

@@ -2,9 +2,9 @@
 //! of pulls and imports.
 //!
 //! The collector never deletes a layer that a container uses, even if the layer's image is gone.
-//! Nor does it delete a file that a running pull has *pinned* with its *lease*. It does nothing
-//! during an import. The node agent decides which image references to remove from the store's
-//! *index*, which maps references to manifests.
+//! A running pull locks (*pins*) each file that it needs, and its *lease* holds these locks. The
+//! collector skips pinned files, and does nothing during an import. The node agent decides which
+//! image references to remove from the store's *index*, which maps references to manifests.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -69,8 +69,9 @@ impl ImageStore {
             return Ok(None);
         };
 
-        // 1. List the candidates. This must precede reading the index. A pull adds its image to the
-        // index before it releases its lease, so the lease or the index always protects its files.
+        // 1. List the unpinned files. A pull first adds its image to the index, and then unpins its
+        // files. If the index were read before the pins, a pull could finish in between, and its
+        // files would look neither referenced nor pinned. So the index is read only in step 2.
         // The collector's own `lease` pins nothing, and serves only to query the pins of others.
         let lease = store.lease()?;
         let unleased = |directory: &Path| -> Vec<DirEntry> {
@@ -79,9 +80,9 @@ impl ImageStore {
                 .collect()
         };
         let downloads = unleased(store.blobs.download_directory());
-        let directories = unleased(&store.layers_directory());
+        let layers = unleased(&store.layers_directory());
         // A layer's tar-split record is the data from which its tar is rebuilt for other nodes.
-        let records = unleased(&store.tar_split_directory());
+        let tar_split_records = unleased(&store.tar_split_directory());
         let mut digests = store.blobs.digests();
         digests.retain(|digest| {
             !store
@@ -93,7 +94,7 @@ impl ImageStore {
         // 2. Mark the blobs and layers to keep.
         let referenced = self.mark_referenced()?;
 
-        // 3. Delete the candidates that are not marked.
+        // 3. Delete the listed files that are not marked.
         let mut garbage = Vec::new();
         for digest in digests
             .iter()
@@ -102,14 +103,15 @@ impl ImageStore {
             garbage.push(store.blobs.path(digest)?);
         }
         let is_full_gc = matches!(scope, Scope::Full { .. });
-        // A recent partial download can still be resumed, so only a full collection deletes it.
+        // A recent partial download can still be resumed, so only a full collection deletes it. A
+        // temporary file, whose name starts with a dot, is always deleted.
         for entry in downloads {
             let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
             if is_full_gc || is_temporary || is_abandoned(&entry) {
                 garbage.push(entry.path());
             }
         }
-        for entry in directories {
+        for entry in layers {
             let path = entry.path();
             let is_unused = match scope {
                 Scope::Leftovers => false,
@@ -123,7 +125,7 @@ impl ImageStore {
         }
         let mut freed = garbage.into_iter().map(delete).sum::<Result<u64, _>>()?;
         // A record is useless without its layer, which may have been deleted just now.
-        for record in records {
+        for record in tar_split_records {
             let diff_id = format!("sha256:{}", record.file_name().to_string_lossy());
             if !store.has_layer(&diff_id).unwrap_or(false) {
                 freed += delete(record.path())?;

@@ -40,6 +40,7 @@ impl Index {
     pub fn add(&mut self, manifest: &str, references: &[String], proofs: &[String]) {
         for reference in references {
             let key = key(reference, manifest);
+            // An image is open if the index already has it in this repository, without proofs.
             let is_open = !self.private.contains_key(&key) && self.is_referenced(&key, manifest);
             if proofs.is_empty() {
                 self.private.remove(&key);
@@ -94,6 +95,7 @@ impl Index {
             return false;
         };
         self.peer_tags.remove(reference);
+        // A reference without `@` is a tag. If the image has no tag left, forget the image.
         if !self
             .references
             .iter()
@@ -109,16 +111,17 @@ impl Index {
     /// The manifests of `reference`'s repository that any pod may use.
     pub fn open_manifests<'a>(&'a self, reference: &'a str) -> impl Iterator<Item = &'a str> {
         self.references.iter().filter_map(move |(name, manifest)| {
-            let wanted = key(reference, manifest);
-            (key(name, manifest) == wanted && !self.private.contains_key(&wanted))
+            let image_key = key(reference, manifest);
+            (key(name, manifest) == image_key && !self.private.contains_key(&image_key))
                 .then_some(manifest.as_str())
         })
     }
 
-    fn is_referenced(&self, wanted: &str, manifest: &str) -> bool {
+    /// Whether any reference names the image `image_key`, which is `REPOSITORY@MANIFEST`.
+    fn is_referenced(&self, image_key: &str, manifest: &str) -> bool {
         self.references
             .iter()
-            .any(|(name, other)| other == manifest && key(name, manifest) == wanted)
+            .any(|(name, other)| other == manifest && key(name, manifest) == image_key)
     }
 }
 
@@ -154,9 +157,11 @@ mod tests {
             (&[("r:1/a:1 r:1/a@d", "ann")][..], "", false),
             (&[("r:1/a:1", "ann")], "bob", false),
             (&[("r:1/a:1", "ann")], "bob ann", true),
+            // Proofs count for all tags of the image in one repository, but not in another.
             (&[("r:1/a:1", "ann"), ("r:1/a:2", "bob")], "bob", true),
             (&[("r:1/a:1", "ann"), ("r:1/b:1", "bob")], "bob", false),
             (&[("r:1/a:1", "ann"), ("r:1/b:1", "")], "", false),
+            // A pull without credentials opens the image, whether it comes last or first.
             (&[("r:1/a:1", "ann"), ("r:1/a:2", "")], "", true),
             (&[("r:1/a:1", ""), ("r:1/a:1", "ann")], "", true),
         ] {
@@ -196,6 +201,7 @@ mod tests {
     #[test]
     fn proofs_are_bounded_and_removed_with_their_image() {
         let mut index = Index::default();
+        // One proof too many is added, so the oldest, `0`, is dropped.
         for number in 0..=MAX_PROOFS {
             index.add("m", &strings("r/a:1 r/a@d"), &[number.to_string()]);
         }

@@ -29,6 +29,7 @@ pub(crate) const IMPLIED_XATTR: &str = "trusted.caravel.implied";
 /// The marker that replaces `IMPLIED_XATTR` if the directory's own entry comes later in the tar.
 /// The entry sets the mode and owner, so only the extended attributes are inherited.
 pub(crate) const LISTED_LATE_XATTR: &str = "trusted.caravel.listed-late";
+/// Marks an *opaque* directory, which hides the contents that it has in the lower layers.
 pub(crate) const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
 /// A directory with a longer path is not restored, because that path could exceed `PATH_MAX` once
@@ -85,8 +86,9 @@ impl Attributes {
 /// it. `layers` are listed lowest first, and a layer's *level* is its index. An error from
 /// `check_cancelled` cancels the work.
 ///
-/// A directory of any layer is added if its attributes differ from the [`intended`] ones, or if it
-/// would show a whiteout.
+/// A directory of any layer is added if its attributes differ from the [`intended`] ones. It is
+/// also added if a container would see a *whiteout* in it, which is overlayfs's marker for a
+/// deleted file (see [`would_list_whiteouts`]).
 pub(crate) fn restore(
     layers: &[PathBuf],
     extra_layer: &Path,
@@ -104,6 +106,7 @@ pub(crate) fn restore(
             let has_whiteout = queue_subdirectories(&directory, &path, &mut pending)?;
             // The lowest layer has nothing to inherit from.
             let is_inheriting = level > 0 && inherits(&directory);
+            // Checking such a directory may look up each component of its path in each layer.
             if is_inheriting || has_whiteout {
                 lookups += depth * layers.len();
             }
@@ -113,7 +116,7 @@ pub(crate) fn restore(
                 );
                 break 'layers;
             }
-            let shows_whiteout = has_whiteout && lists_whiteouts(&layers[..level], &path);
+            let shows_whiteout = has_whiteout && would_list_whiteouts(&layers[..level], &path);
             let has_wrong_attributes =
                 is_inheriting && intended(this_and_lower, &path)? != Attributes::of(&directory)?;
             // If a higher layer has or hides this directory, that layer decides what is visible.
@@ -155,7 +158,7 @@ fn queue_subdirectories(
 /// Whether overlayfs would list the whiteouts in the directory `path` as if they were files. It
 /// does so if the directory exists in only one layer. With a copy of the directory in the extra
 /// layer, overlayfs merges the two and hides the whiteouts.
-fn lists_whiteouts(lower_layers: &[PathBuf], path: &Path) -> bool {
+fn would_list_whiteouts(lower_layers: &[PathBuf], path: &Path) -> bool {
     let is_root = path.parent().is_none();
     !is_root
         && !lower_layers
@@ -193,7 +196,8 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     let (level, lowest) = chain.pop().ok_or(io::ErrorKind::NotFound)?;
     let directory = layers[level].join(&lowest);
     let mut attributes = Attributes::of(&directory)?;
-    // If even the lowest directory is implied, containerd creates a new one.
+    // If even the lowest directory is implied, there is nothing to inherit. containerd then creates
+    // a new directory, which may take its parent's group.
     if has_xattr(&directory, IMPLIED_XATTR)
         && let Some(gid) = group_from_parent(&layers[..=level], &lowest)
     {

@@ -2,7 +2,8 @@
 //! tests simulate with an image store in this process. The node that pulls is named `me`.
 //!
 //! A node *shares* an image with its peers if it got the image without credentials while sharing
-//! was on.
+//! was on. A node requests a layer with a *ticket*: a hash of its own name and the layer's diff ID
+//! (the digest of the uncompressed tar). The diff ID thus acts as the layer's password.
 
 use std::io::Read;
 use std::path::Path;
@@ -71,7 +72,6 @@ impl Node {
     }
 
     /// This node's response when the node named `node` requests a layer. `None` is a refusal.
-    /// A valid `ticket` is a hash of the requesting node's name and the layer's diff ID.
     fn layer_for(
         &self,
         node: &str,
@@ -95,8 +95,7 @@ impl Node {
     }
 }
 
-/// A peer's behaviour: a function that gets the request and the correct response, and returns the
-/// response that the peer actually sends.
+/// Turns a request and its correct response into the response that a peer actually sends.
 type Behaviour = fn(&PeerRequest, Vec<u8>) -> Result<PeerBody, PeerError>;
 
 fn respond_with(bytes: Vec<u8>) -> Result<PeerBody, PeerError> {
@@ -481,6 +480,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
         let usage = PeerUse::Images(cluster);
         let pulled = node.store.pull_with(APP, &login(&owner), usage).await;
         assert_eq!(pulled.unwrap().origins, from_peer("0"));
+        // Every pod may use the node's own login, but a Secret's login must be presented.
         let is_usable_without_login = node.store.get_for(APP, &[]).unwrap().is_some();
         assert_eq!(is_usable_without_login, owner == Owner::Node);
     }
@@ -569,7 +569,7 @@ async fn archives_of_a_directory_are_imported_again_when_sharing_starts() {
         (false, 1, false),
         (true, 1, true),
         (true, 0, true),
-        (false, 0, true),
+        (false, 0, true), // Turning sharing off does not undo the second import.
     ] {
         node.store.set_sharing(is_on).unwrap();
         let imported = node.store.import_directory(node.directory.path()).await;
