@@ -52,6 +52,7 @@ pub(crate) struct Call<'a> {
     pub account: &'a Arc<Account>,
 }
 
+/// The destination of the authentication request: a Service's pods, or addresses from DNS.
 enum Location {
     Service(Arc<Upstream>),
     Outside(Vec<SocketAddr>),
@@ -87,9 +88,10 @@ impl Call<'_> {
             .map_err(ErrorPage::unavailable)?;
         let (pods, hides_proxy_identity) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // NetworkPolicies recognize and admit the proxy by a packet mark. Connect without that
-            // mark, because an outside address can still lead to a pod: another node may forward
-            // it, as for a `hostPort`.
+            // NetworkPolicies admit the proxy's packets, which they recognize by a mark. An outside
+            // address can still lead to a pod, for example through another node's `hostPort`.
+            // Connect without the mark, so that `auth-url` cannot be used to bypass that pod's
+            // policies.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
         if pods.addresses.is_empty() {
@@ -151,6 +153,7 @@ impl Call<'_> {
             egress
                 .permit(&ingress.namespace, Some(&service.namespace), host)
                 .await?;
+            // The routes track the endpoints of the Service that this Ingress's `auth-url` names.
             let auth_service = self.routes.tenants.auth_service(ingress);
             let upstream = auth_service
                 .map(|upstream| upstream.read().clone())
@@ -201,7 +204,8 @@ impl Call<'_> {
             && options.admits(self.request.client)
             && !options.authenticates();
         let is_same_namespace = route.backend.ingress.namespace == self.ingress.namespace;
-        // A rule without a host matches any host, so it must not capture an outside URL.
+        // A rule without a host matches any host, even that of an outside service in `auth-url`. So
+        // such a rule is used only if the host comes from the client's request.
         let may_serve_host = host_source == HostSource::ClientRequest || route.has_host();
         if !(is_unguarded && is_same_namespace && may_serve_host) {
             return None;

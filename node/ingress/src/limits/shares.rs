@@ -122,7 +122,7 @@ struct Buffers {
     largest_head: usize,
     /// The bytes that are currently taken from the pool for these buffers.
     taken: usize,
-    /// Bytes that are taken from the pool, but not in use.
+    /// The bytes of dropped charges that are kept for the next charges. They are not in `taken`.
     reserve: usize,
 }
 
@@ -314,12 +314,12 @@ impl Account {
     fn update(&self, change: impl FnOnce(&mut Buffers)) {
         let mut buffers = self.buffers.lock();
         change(&mut buffers);
-        let size = buffers.growth();
-        let before = buffers.taken;
-        buffers.taken = size;
-        if size < before {
-            self.shrink(before - size);
-        } else if size > before && self.grow(size - before).is_err() {
+        let needed = buffers.growth();
+        let held = buffers.taken;
+        buffers.taken = needed;
+        if needed < held {
+            self.shrink(held - needed);
+        } else if needed > held && self.grow(needed - held).is_err() {
             self.close_token.cancel();
         }
     }
@@ -334,7 +334,8 @@ impl Buffers {
         let permanent = read_buffer.saturating_sub(INITIAL_BUFFER_BYTES)
             + self.largest_head.saturating_sub(INITIAL_BUFFER_BYTES);
         if self.is_blocked {
-            // Add a full write buffer, and the HTTP/2 heads that may be queued.
+            // The peer does not read, so add a full write buffer and the HTTP/2 heads that may be
+            // queued. The queue holds at most all heads sent, and at most one head per stream.
             permanent
                 + MAX_BUFFER_BYTES
                 + self.http2_head_bytes.min(MAX_STREAMS * self.largest_head)
@@ -361,7 +362,7 @@ impl Drop for Charge {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        // Return all bytes now, so that `has_spare` is updated.
+        // Dropping the permit would return the bytes too, but would not update `has_spare`.
         self.shrink(usize::MAX);
     }
 }
@@ -389,7 +390,8 @@ mod tests {
         let clients = ClientLimits::new(100, 10 * MAX_RESERVE_BYTES);
         let accounts =
             Vec::from_iter((0..50).map(|host| clients.admit([192, 0, 2, host].into()).unwrap()));
-        // The pool has room for ten reserves, but only five of the 50 accounts may keep theirs.
+        // The pool has room for ten reserves. A reserve is kept only while at most half of the pool
+        // is used, so only five of the 50 accounts keep theirs.
         for account in &accounts {
             drop(account.charge(MAX_RESERVE_BYTES).unwrap());
         }

@@ -39,8 +39,9 @@ pub(crate) struct Preference {
 pub(crate) struct Failures {
     /// Whether `avoided_until` has entries, so that requests to a healthy Service take no lock.
     has_entries: AtomicBool,
+    /// The pods that a request failed to reach, and until when new requests avoid each.
     avoided_until: Mutex<BTreeMap<SocketAddr, Instant>>,
-    /// The pods on unreachable nodes, sorted.
+    /// The pods whose whole node is unreachable, sorted. Requests in flight to them can give up.
     unreachable: Mutex<Box<[SocketAddr]>>,
 }
 
@@ -118,7 +119,8 @@ impl<'a> Pods<'a> {
         /// The most pods that are considered for one attempt.
         const CANDIDATES: u64 = 32;
         const LARGE_PRIMES: [u64; 4] = [2_147_483_647, 1_000_000_007, 998_244_353, 104_395_303];
-        // This can use up the one test of a failed pod, so the first pod that is admitted is taken.
+        // `admit` has a side effect: after a failed pod's back-off, it accepts only one request,
+        // which must then test the pod. So each search below takes the first pod that is admitted.
         let admit = |index: &usize| {
             self.failures
                 .is_none_or(|failures| failures.admit(self.addresses[*index]))
@@ -136,11 +138,12 @@ impl<'a> Pods<'a> {
         if count == 0 {
             return None;
         }
-        // All Services share the counter `sequence`, so `start` is a hash of it. Otherwise two
-        // Services that are requested alternately would each use only half of their pods.
+        // All Services share the counter `sequence`. Of two Services that are requested in turn,
+        // one gets only even numbers, and could use only half of its pods. So `start` is a hash.
         let start = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
-        // `step` is a large prime, so no pod is visited twice. It differs between requests, so that
-        // the requests for a failed pod do not all go to the same other pod.
+        // `step` is a prime larger than `count`, so the two have no common factor, and no pod is
+        // visited twice. `step` differs between requests, so that the requests for a failed pod do
+        // not all go to the same other pod.
         let step = LARGE_PRIMES[(sequence % 4) as usize];
         let mut candidates =
             (0..count.min(CANDIDATES)).map(|number| ((start + number * step) % count) as usize);

@@ -35,8 +35,8 @@ use crate::spawn;
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
-/// A request that is unsafe to repeat avoids connections that have been idle for longer than this,
-/// because the pod may be about to close such a connection.
+/// A pod may be about to close a connection that has been idle for longer than this. A request that
+/// cannot be retried, such as a POST, would then fail, so it uses a new connection.
 const MAX_IDLE_FOR_UNSAFE_REQUEST: Duration = Duration::from_millis(900);
 /// The most headers in a response.
 const MAX_HEADERS: usize = 400;
@@ -174,6 +174,7 @@ impl Idle {
         {
             spawn::connection(io);
         }
+        // A status of 300 or more during an upload means that the pod has rejected the upload.
         let is_refused = is_uploading && status.as_u16() >= 300;
         Lease {
             _refused_upload: is_refused
@@ -213,6 +214,7 @@ impl Connection {
             .map_err(|error| Failure::http(pod.address, error))?;
         let close_token = account.close_token.clone();
         let io = async move {
+            // Serve the connection until it ends or its account is told to close.
             let closing = pin!(close_token.cancelled());
             tokio::select! {
                 biased;
@@ -230,9 +232,10 @@ impl Connection {
 
     /// Polls a response or its next frame with `poll`, and also the connection that produces it.
     ///
-    /// Both are polled with `tracking_waker`. `take_wake` tells whether either was woken, and
-    /// otherwise registers `task` for their next wake-up. So when the connection has read data and
-    /// wakes `poll`, the next round returns that data, without rescheduling the task.
+    /// The connection reads data, and then wakes the future that `poll` polls. Both run in this
+    /// task, so rescheduling the task for that wake-up would be wasteful. Both are therefore polled
+    /// with `tracking_waker`, and the loop repeats while `take_wake` reports a wake-up. If there
+    /// was none, `take_wake` registers `task` for the next one.
     fn drive<T>(
         &mut self,
         task: &Context<'_>,

@@ -46,9 +46,8 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends the request. `admission` holds the memory and the rate limit slot that were reserved
-    /// for it. The steps are numbered in the code: find the pods, wrap the request's body, send the
-    /// request, and return the response or open a tunnel.
+    /// Sends the request, and returns the response or opens a tunnel. `admission` holds the memory
+    /// and the rate limit slot that were reserved for the request.
     pub async fn send(
         self,
         admission: Admission,
@@ -67,15 +66,15 @@ impl Call<'_> {
             self.tally.refused();
             return Err(ErrorPage::unavailable("no endpoints available\n"));
         }
-        // These guards count the request as open for limits, autoscaling and metrics. They are kept
-        // until the response's body or the WebSocket is finished.
+        // Until these three values are dropped, the request counts as open for limits, autoscaling
+        // and metrics. They are kept until the response's body or the WebSocket is finished.
         let guards = (
             admission.reservations,
             connection.shared.hold_queue.loads.open(&upstream.load),
             self.tally.begin(),
         );
         // A request must wait while its Service is scaled to zero, or the first pod does not listen
-        // yet. `external` is set for an ExternalName Service.
+        // yet. For an ExternalName Service (`external`), it waits for the name to be resolved.
         let awaited_addresses = if upstream.must_wait_for_pod() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {
@@ -139,6 +138,7 @@ impl Call<'_> {
 
         // 4. Return the response.
         progress.lock().note_response();
+        // Each connection, to a client or to a pod, has an *account* of the memory that it uses.
         let (pod, backend_account) = (response.body().pod, response.body().account.clone());
         // With cookie affinity, set the cookie unless the preferred pod has served the request.
         if upstream.external.is_none()
@@ -147,7 +147,8 @@ impl Call<'_> {
         {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
-        // An HTTP/1.0 backend must not end the client's keep-alive.
+        // If the backend answers with HTTP/1.0, passing that version on would end the client's
+        // keep-alive. So the response is always marked as HTTP/1.1.
         let backend_version = std::mem::replace(response.version_mut(), Version::HTTP_11);
         // After a 101, a tunnel takes over both connections and the guards.
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -213,7 +214,7 @@ impl Call<'_> {
                 .map_err(|_| TIMED_OUT)?
                 .map_err(ErrorPage::unavailable);
         }
-        let accepts = |pods: Arc<[SocketAddr]>| async move {
+        let accepts_connections = |pods: Arc<[SocketAddr]>| async move {
             let target = Target::new(self.context.namespace(), Pods::at(&pods), None);
             connection.worker.pool.open(&target).await.is_ok()
         };
@@ -221,7 +222,7 @@ impl Call<'_> {
         let woken = connection
             .shared
             .hold_queue
-            .hold(&upstream.load, limit, accepts)
+            .hold(&upstream.load, limit, accepts_connections)
             .await;
         woken.map_err(|refusal| {
             let (status, text) = refusal.page();
@@ -271,6 +272,7 @@ impl Call<'_> {
         Ok(request)
     }
 
+    /// Returns the error page for a failed request, and logs the failure if it is the backend's.
     fn failed(&self, failure: &Failure) -> ErrorPage {
         if matches!(failure, Failure::Full(_)) {
             return NAMESPACE_IS_FULL;

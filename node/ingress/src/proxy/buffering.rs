@@ -34,6 +34,8 @@ pub(crate) async fn collect(
                 None
             };
             let Some(charge) = charge else {
+                // The buffer may not grow, so send what was read and stream the rest. `Charged`
+                // holds the charges until the buffered bytes are dropped.
                 let buffered = Bytes::from_owner(Charged(buffer.into(), charges));
                 let already_read = stream::iter([buffered, data].map(Frame::data)).map(Ok);
                 let frames = already_read.chain(BodyStream::new(body));

@@ -15,14 +15,15 @@ use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size
 use crate::proxy::body::{AbortReason, Body};
 use crate::proxy::page::{self, ErrorPage, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL};
 
-/// The memory charged for a request, in addition to its head. The charge includes the cost of a
-/// connection to a pod, so that one client reaches its own limit before it exhausts the limit of a
-/// namespace.
+/// The memory charged for a request, in addition to its head. A request may need a connection to a
+/// pod, which counts against the limit of the namespace. The client is charged that cost too
+/// (`BACKEND_COST`), so that it reaches its own limit before it exhausts the namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 /// The status is 503, as in ingress-nginx.
 const RATE_EXCEEDED: ErrorPage =
     ErrorPage::unavailable("this address exceeds the limit of this Ingress\n").temporary();
 
+/// The memory and the rate limit slot that [`reserve`] has obtained for a request.
 pub(super) struct Admission {
     /// The account to which the request's memory is charged. It is the client's account, unless the
     /// request comes from a trusted proxy. Such a proxy's address stands for many clients, so the
@@ -65,6 +66,8 @@ pub(super) fn reserve(
 ) -> Result<Admission, ErrorPage> {
     let rate_limit_slot = limit_rate(context)?;
     let connection_account = &context.connection.account;
+    // A request that a trusted proxy has forwarded is charged to the namespace, and any other to
+    // its client. The error page says which of the two limits was reached.
     let (account, over_limit_page) = if context.client.is_forwarded {
         (
             connection_account
@@ -80,6 +83,7 @@ pub(super) fn reserve(
     let size =
         REQUEST_COST + request_line_size + size_of_headers(&head.headers) + context.route.size();
     let charge = account.charge(size).map_err(|_| over_limit_page)?;
+    // Charge for the body now, because its data may arrive before anything reads it.
     let mut backlog = Backlog::new(&account, connection_account, head.version);
     backlog
         .hold(body.size_hint().upper())
@@ -91,6 +95,8 @@ pub(super) fn reserve(
     })
 }
 
+/// Applies the route's rate limits to the client's address. `Open` is the request's slot in those
+/// limits. A route without limits needs no slot.
 fn limit_rate(context: &RequestContext<'_>) -> Result<Option<Open>, ErrorPage> {
     let route = context.route;
     let Some(limits) = route

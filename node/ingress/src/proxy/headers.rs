@@ -81,6 +81,7 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
             .map_err(|_| "the path is not valid\n")?
             .into();
     }
+    // The only transfer encoding that is accepted is a single `chunked`.
     let mut encodings = headers.get_all(header::TRANSFER_ENCODING).iter();
     if let Some(first) = encodings.next()
         && (!first.as_bytes().eq_ignore_ascii_case(b"chunked") || encodings.next().is_some())
@@ -171,13 +172,13 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 }
 
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    // Most messages have no hop-by-hop header, or only `Connection: keep-alive`. One scan is
-    // cheaper than a lookup of each name.
+    // Shortcut: most messages have no hop-by-hop header, or only `Connection: keep-alive`. One scan
+    // that confirms this is cheaper than a lookup of each name.
     let is_hop_by_hop = |name: &HeaderName| HOP_BY_HOP.contains(&name.as_str());
-    let is_plain = |(name, value): (&HeaderName, &HeaderValue)| {
+    let allows_shortcut = |(name, value): (&HeaderName, &HeaderValue)| {
         !is_hop_by_hop(name) || name == header::CONNECTION && value == "keep-alive"
     };
-    if headers.iter().all(is_plain) {
+    if headers.iter().all(allows_shortcut) {
         headers.remove(header::CONNECTION);
         return;
     }
@@ -215,6 +216,8 @@ pub(crate) fn forward(
             "forwarded" | "proxy" | "expect" | "trailer" => dropped.push(name.clone()),
             // Some applications trust this header, because ingress-nginx always sets it.
             "x-scheme" => *value = scheme.clone(),
+            // Only a trusted proxy may set these headers. A spelling with `_` is always dropped,
+            // because a CGI-style backend could confuse it with a header that is set below.
             text if is_forwarding_header(text) && (!client.is_forwarded || text.contains('_')) => {
                 dropped.push(name.clone())
             }
@@ -316,8 +319,9 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns the head of a mirrored request. Its hop count is at the limit, so no Caravel proxy
-/// accepts it: a mirror that routes back to its own Gateway would otherwise multiply requests.
+/// Returns the head of the copy of a request that goes to a mirror backend. If the mirror routed
+/// back to the same Gateway, each copy would be mirrored again. So the copy's hop count is raised
+/// to the limit, and every Caravel proxy refuses it.
 pub(crate) fn mirrored(request: &Request<Body>) -> Request<Body> {
     let mut copy = body::head_of(request);
     while copy.headers().get_all(HOP).iter().count() < MAX_HOPS {
@@ -369,6 +373,7 @@ mod tests {
             ("/", &[("host", "a[b.test]")], None),
             ("*", &[host], None),
             ("http://b.test/a/../b", &[host], Some("b.test")),
+            // These paths climb above the root, or have a `..` that only some backends resolve.
             ("/a/../../b", &[host], None),
             ("/a/%2E%2e%2Fb", &[host], None),
             ("/a/..;/b", &[host], None),

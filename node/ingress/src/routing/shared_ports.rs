@@ -19,11 +19,12 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
     let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
     // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of that
     // port, so other namespaces' traffic must not pass through the port.
-    let on_node_port = state.gateways.ports.get(&port);
-    if on_node_port.is_some() || !shared.is_in_use() {
-        return on_node_port;
+    let owner_of_node_port = state.gateways.ports.get(&port);
+    if owner_of_node_port.is_some() || !shared.is_in_use() {
+        return owner_of_node_port;
     }
-    // Find the Gateway that shares `port`, if there is one.
+    // If a Gateway shares `port`, its frontend is stored under its node port. If the Gateway's
+    // config was refused, there is a `node_port` but no `gateway`.
     let node_port = shared.node_port(port);
     let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
     match shared.owner(ingresses, host) {
@@ -32,8 +33,9 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
         Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
         Owner::Gateway(_) if gateway.is_some() => gateway,
         Owner::Gateway(claim) => {
-            // On a port that the Gateway does not use, Ingresses may serve the host if they are in
-            // the claim's namespace, or if the claim names no host.
+            // The host belongs to a Gateway, but no frontend serves this port, so the request is
+            // normally refused. If no Gateway shares the port, the Ingresses may serve the host in
+            // two cases: the claim names no host, or they are in the claim's namespace.
             let is_same_namespace = ingresses.namespace_of(host) == Some(&claim.source.namespace);
             let is_left_to_ingresses =
                 node_port.is_none() && (claim.is_hostless || is_same_namespace);
@@ -88,7 +90,8 @@ mod tests {
     /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
     ///
     /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
-    /// `*.idle.test`. That last claim loses to every Ingress that names a matching host.
+    /// `*.idle.test`. That last claim is marked as one that must not reserve its whole domain, so
+    /// it loses to every Ingress that names a matching host.
     ///
     /// `rank` says when the Ingress claimed `host`.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
@@ -175,7 +178,8 @@ mod tests {
         // `expected` is whether the Gateway serves the host that an Ingress in `namespace` names.
         for (namespace, expected) in [("other", true), ("own", false)] {
             let mut state = state(namespace, "b.test", LATER);
-            // Revision 0 marks a claim that release 0.4.0 already served.
+            // Revision 0 marks a route that release 0.4.0 already served. An upgrade must take no
+            // host away from it, so even its claim to any host beats other namespaces' Ingresses.
             let record = from_value(json!({"hosts": {"": 0}})).unwrap();
             let source = ObjectName::new("own", "HTTPRoute/web");
             state.shared_ports.set("route", Some((source, record)));

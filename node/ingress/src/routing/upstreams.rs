@@ -25,7 +25,7 @@ use crate::telemetry::load::Load;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Upstream {
     pub addresses: Vec<SocketAddr>,
-    /// A hash of each pod's node name.
+    /// A hash of each pod's node name, in the order of `addresses`.
     pub nodes: Box<[u32]>,
     /// Whether the pods speak HTTP/2 without TLS.
     pub h2c: bool,
@@ -130,8 +130,8 @@ impl Upstreams {
     pub fn update(&mut self, index: &mut ServiceIndex, allows_external_names: bool) {
         let mut changed = index.take_changed();
         let was_allowed = std::mem::replace(&mut self.names.are_allowed, allows_external_names);
-        // An ExternalName Service also needs an update if the setting has changed, or if the
-        // Service to which it points has changed.
+        // An ExternalName Service also needs an update if `allows_external_names` has changed, or
+        // if the Service to which it points has changed.
         let needs_update = |alias: &&ObjectName| {
             let target = external_name::of(index, alias).and_then(external_name::in_cluster);
             was_allowed != allows_external_names
@@ -204,8 +204,10 @@ struct Candidate {
 }
 
 /// Selects the ready pods, or if there are none, those that are terminating but still serving. A
-/// Service that can scale to zero waits for a new pod instead. Pods on unreachable nodes are used
-/// only if no pod is reachable. If they are not used, they are added to `unreachable`.
+/// Service that can scale to zero never uses terminating pods: its requests wait for a new pod.
+///
+/// Pods on unreachable nodes are used only if no pod is reachable. Otherwise they are added to
+/// `unreachable`, so that the requests in flight to them are abandoned.
 fn select_pods(
     index: &ServiceIndex,
     service_name: &ObjectName,
@@ -331,11 +333,13 @@ mod tests {
                 [("10.0.0.1", false, false), ("10.0.0.2", false, true)],
                 "[10.0.0.2:8080]",
             ),
+            // The proxy never connects to loopback or link-local addresses.
             (
                 "a",
                 [("127.0.0.1", true, true), ("169.254.0.1", true, true)],
                 "[]",
             ),
+            // A slice in another namespace does not belong to the Service.
             (
                 "b",
                 [("10.0.0.1", true, true), ("10.0.0.2", true, true)],

@@ -42,7 +42,8 @@ enum Ending {
 }
 
 /// Serves requests until the connection ends. Returns the stream if its last response was sent, so
-/// that the caller can drain what the client is still sending.
+/// that the caller can drain what the client is still sending. Closing a socket with unread data
+/// would reset the connection, and the client could lose that response.
 pub(super) async fn serve(
     mut stream: ClientStream,
     connection: &Arc<Connection>,
@@ -76,6 +77,7 @@ async fn serve_until_idle(
     mut stream: ClientStream,
     connection: &Arc<Connection>,
 ) -> Option<(ClientStream, Ending)> {
+    // This is the queue of informational (1xx) responses, which the stream writes itself.
     let informational = stream.informational.clone();
     let stage_tracker = stream.stage_tracker.get_or_insert_default().clone();
     stage_tracker.reset();
@@ -96,15 +98,15 @@ async fn serve_until_idle(
             Pin::new(&mut instance).graceful_shutdown();
         }
         let mut polled = Pin::new(&mut instance).poll(context);
-        // Buffers are released only occasionally, so that a busy connection rarely allocates new
-        // ones.
+        // The buffers may be released once after the connection opens, and then once after each
+        // periodic activity check. Otherwise a busy connection would allocate for every request.
         let may_release = connection.may_release_buffers();
         if polled.is_pending() && may_release && stage_tracker.stage() == Stage::Flushed {
             // Let hyper try to read the next request. If there is none, the stage becomes `Idle`.
             polled = Pin::new(&mut instance).poll(context);
         }
         match polled {
-            // The connection has failed, so there is no response to protect.
+            // The connection has failed, so no response can reach the client. Drop it at once.
             Poll::Ready(Err(error)) if !error.is_parse() => Poll::Ready(None),
             // hyper has sent its last response, which after a parse error is its own error
             // response.
@@ -159,9 +161,9 @@ async fn respond(
         tokio::task::yield_now().await;
         informational.take();
     }
-    // A response of unknown length, or with a `Connection` header, may close the connection. Give
-    // that response the request's HTTP version, or hyper would still promise keep-alive to an
-    // HTTP/1.0 client.
+    // The connection may close after a response of unknown length, or with a `Connection` header.
+    // If such a response is marked as HTTP/1.1, hyper still promises keep-alive to an HTTP/1.0
+    // client. So mark the response with the request's version.
     if response.body().size_hint().exact().is_none()
         || response.headers().contains_key(header::CONNECTION)
     {

@@ -58,8 +58,9 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_header_list_size(MAX_BUFFER_BYTES as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
-    // Whenever a request body receives data, it raises this value to its size so far.
-    // `widen_windows` resets the value, so only an upload that is still active counts.
+    // The bytes received so far of the largest request body that is arriving. Each body updates the
+    // value when it receives data. `widen_windows` resets the value to 0 when it reads it, so a
+    // body that has stopped arriving no longer counts.
     let uploaded = Arc::new(AtomicUsize::new(0));
     // The memory that is reserved for the wide windows. A window that was granted cannot be taken
     // back, so the reservation lasts as long as the connection.
@@ -98,6 +99,7 @@ fn widen_windows(
     uploaded: &AtomicUsize,
 ) -> Option<Charge> {
     let largest_upload = uploaded.swap(0, Relaxed);
+    // An upload counts as large once it has reached half of a stream's normal window.
     if largest_upload < STREAM_WINDOW / 2 {
         return None;
     }
@@ -184,12 +186,13 @@ async fn respond(
     }
     let (mut head, body) = response.into_parts();
     // The client may stop reading for the route's timeout plus `STALL_GRACE_PERIOD`.
-    let stall = STALL_GRACE_PERIOD
+    let stall_timeout = STALL_GRACE_PERIOD
         + head
             .extensions
             .get()
             .map_or(Duration::ZERO, |proxy::Timeout(time)| *time);
     adjust_headers(&mut head, &body)?;
+    // The size of each sent head counts toward the memory of the connection.
     connection
         .account
         .note_sent_head(size_of_headers(&head.headers), is_http2);
@@ -197,7 +200,7 @@ async fn respond(
     let mut stream = reply
         .send_response(Response::from_parts(head, ()), is_complete)
         .ok()?;
-    if !is_complete && send_body(body, &mut stream, stall).await.is_none() {
+    if !is_complete && send_body(body, &mut stream, stall_timeout).await.is_none() {
         stream.send_reset(Reason::INTERNAL_ERROR);
     }
     Some(())
@@ -220,8 +223,12 @@ fn adjust_headers(head: &mut http::response::Parts, body: &Body) -> Option<()> {
     Some(())
 }
 
-/// Sends a response body. Fails if the client grants no flow control window within `stall`.
-async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Duration) -> Option<()> {
+/// Sends a response body. Fails if the client grants no flow control window within `stall_timeout`.
+async fn send_body(
+    mut body: Body,
+    stream: &mut SendStream<Bytes>,
+    stall_timeout: Duration,
+) -> Option<()> {
     loop {
         // Wait for the backend's next frame, and give up if the client resets the stream.
         let next = poll_fn(|context| match stream.poll_reset(context) {
@@ -249,7 +256,7 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Durati
                 }
                 Poll::Ready(true)
             });
-            if timeout(stall, has_capacity).await != Ok(true) {
+            if timeout(stall_timeout, has_capacity).await != Ok(true) {
                 return None;
             }
         }

@@ -34,7 +34,8 @@ const ACTIVITY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// a busy client learns from its next response that the connection will close.
 const DRAIN_CLOSE_DELAY: Duration = Duration::from_secs(2);
 
-/// Serves the connection until it is closed. Returns `None` if there was no lingering close.
+/// Serves the connection until it is closed. Returns `Some` if the HTTP/1 server gave the stream
+/// back for `linger::close`, and `None` if the stream was simply dropped.
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
     let first_check = Instant::now() + ACTIVITY_CHECK_INTERVAL;
     let Ok(Some((stream, is_http2))) = timeout_at(first_check, ClientStream::detect(io)).await
@@ -78,6 +79,7 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
         // free its buffers when it is next idle.
         connection.account.release_reserve();
         connection.set_may_release_buffers(true);
+        // `Stalled` means that a request makes no progress, as when the client stops reading.
         let idle = match connection.activity(now) {
             // With HTTP/2, only the stalled stream is reset, and the connection stays open.
             Activity::Stalled if is_http2 => Duration::ZERO,
@@ -85,9 +87,10 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
-        // An idle connection is first closed gracefully below, because the end of its last response
-        // may still be buffered. The connection is dropped only after `stall_limit`, the time for
-        // which a client may stop reading.
+        // The end of an idle connection's last response may still be buffered, and dropping the
+        // connection would lose it. So at the idle timeout, the code below only asks for a graceful
+        // close. The connection is dropped here after `stall_limit`, the time for which a client
+        // may stop reading, which is at least 120 s.
         if idle > connection.account.stall_limit.get() {
             return;
         }

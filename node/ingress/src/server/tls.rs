@@ -163,7 +163,8 @@ fn choose_for_ingress(
     host: &str,
     ingress_tls: &Arc<ServerConfig>,
 ) -> Option<Handling> {
-    // A client that a passthrough rule refuses is served HTTPS instead, so that it gets a 403.
+    // The bytes are passed through only if the host has a passthrough rule that admits the client.
+    // A tunnel cannot carry an HTTP error, so a refused client is served HTTPS, and gets a 403.
     let rule = state.routes.table.passthrough(host);
     let admitting_rule = rule
         .filter(|rule| rule.refusal.is_none() && rule.backend.options.admits(connection.client.ip));
@@ -183,14 +184,15 @@ fn choose_for_ingress(
 async fn read_hello(client: &mut Socket) -> Option<(Result<Accepted, AcceptedAlert>, Vec<u8>)> {
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::with_capacity(2048));
     while bytes.len() < MAX_HELLO {
-        let before = bytes.len();
+        let already_fed = bytes.len();
         let received_bytes = client.read_buf(&mut bytes).await.ok()?;
         if received_bytes == 0 {
             return None;
         }
-        let mut new = &bytes[before..];
-        while !new.is_empty() {
-            let accepted_bytes = acceptor.read_tls(&mut new).ok()?;
+        let mut unfed = &bytes[already_fed..];
+        while !unfed.is_empty() {
+            // `read_tls` feeds the acceptor, and advances the slice past the bytes that it took.
+            let accepted_bytes = acceptor.read_tls(&mut unfed).ok()?;
             if accepted_bytes == 0 {
                 return None;
             }
@@ -214,8 +216,9 @@ impl Tunnel {
         mut client: Box<dyn Io>,
         hello: &[u8],
     ) -> Option<()> {
-        // An `account` tracks the memory of a connection. A tunnel's buffers have a fixed size, so
-        // charge that size, and stop counting the received bytes.
+        // An `account` tracks the memory of a connection, normally by counting the received bytes.
+        // A tunnel's buffers have a fixed size, so `note_upgraded` stops that counting, and the
+        // fixed size is charged instead.
         connection.account.note_upgraded();
         let _charge = connection.account.charge(TUNNEL_COST + hello.len()).ok()?;
         let namespace = &self.namespace;
@@ -234,7 +237,8 @@ impl Tunnel {
             ))
         };
         let (mut pod, pod_account, _open) = opened.inspect_err(log).ok()?;
-        // Stop counting the bytes from the pod too, and let the pod stop reading for any time.
+        // Stop counting the bytes from the pod too. A pod that leaves data unread is normally
+        // disconnected after `stall_limit`, so lift that limit.
         pod_account.note_upgraded();
         pod_account.stall_limit.extend_for(Duration::MAX);
         let copy = async {

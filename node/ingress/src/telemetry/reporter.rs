@@ -59,19 +59,21 @@ impl Sampled {
         rate_rise.is_some() || concurrency_rise.is_some()
     }
 
-    /// Whether to report the Service as in use, which keeps it from being scaled to zero. A Service
-    /// that can scale to zero is in use for as long as it is sampled.
+    /// Whether to report the Service as in use, which keeps it from being scaled to zero. Only
+    /// ports with recent requests are sampled, so this merely checks that the Service can scale to
+    /// zero.
     ///
-    /// Sampling outlasts the last request by more than the interval between two metrics scrapes.
-    /// The autoscaler therefore sees that request before it scales the Service to zero. If it saw
-    /// the request only afterwards, it would scale the Service up again.
+    /// The autoscaler also learns of requests from metrics scrapes, which lag behind. If it saw the
+    /// last request only after scaling to zero, it would scale the Service up again. So a port
+    /// stays sampled, and in use, for longer than one scrape interval after its last request.
     fn is_in_use(&self) -> bool {
         self.load.pods.borrow().scales_to_zero
     }
 
-    /// Returns whether to keep sampling the port, and otherwise marks it as not sampled. A request
-    /// that arrives at the same moment is not lost: either this function sees the request, or the
-    /// request sees that `is_sampled` is false and registers the port again.
+    /// Returns whether to keep sampling the port, and otherwise clears `is_sampled`. A request that
+    /// finds this flag clear sets it, and adds the port to `newly_active_ports`. A request that
+    /// came just before the flag was cleared does not do so. So this function checks for requests
+    /// once more after it has cleared the flag.
     fn keep_or_retire(&self) -> bool {
         if self.idle_ticks < REMEMBERED_TICKS {
             return true;
@@ -81,7 +83,7 @@ impl Sampled {
         if !has_new_request {
             return false;
         }
-        // If the request has registered the port again, this entry would be a duplicate.
+        // If the request has set the flag, `start_sampling` adds a new entry, so drop this one.
         let was_registered_again = self.load.is_sampled.swap(true, SeqCst);
         !was_registered_again
     }
@@ -213,8 +215,8 @@ mod tests {
         let (loads, mut reporter) = (Loads::default(), Reporter::default());
         let [sleeper, plain] =
             ["sleeper", "plain"].map(|name| Load::of(&ObjectName::new("a", name)));
-        // Only `sleeper` can scale to zero. In `in_use`, the flag says whether a request is
-        // waiting.
+        // `set_pods` lets `sleeper` scale to zero, and gives it no pods. In `in_use`, the flag says
+        // whether a request is waiting.
         sleeper.set_pods(true, &[]);
         let (request, waiting) = (loads.open(&sleeper), loads.wait(&sleeper, 1));
         (0..10).for_each(|_| drop(loads.open(&plain)));

@@ -48,6 +48,7 @@ pub(crate) struct Tally(Mutex<TallyState>);
 
 #[derive(Clone, Copy, Default)]
 struct Counts {
+    /// The requests that have arrived, including those without a response yet.
     received: u64,
     /// The responses by status class, from 1xx to 5xx.
     requests: [u64; 5],

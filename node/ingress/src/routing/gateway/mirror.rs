@@ -29,7 +29,9 @@ const TASK_COST: usize = 16 << 10;
 const MAX_QUEUED_CHUNKS: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The memory pool for mirrored requests, shared between the routes' namespaces.
+/// The memory pool for mirrored requests, shared between the routes' namespaces. Each mirrored
+/// request holds a `Permit` for its bytes. The pool may revoke a permit to make room for a
+/// namespace that uses less, which aborts that copy.
 pub(crate) struct Mirrors(shares::Pool<String>);
 
 type Permit = Arc<shares::Permit<String>>;
@@ -47,7 +49,8 @@ impl Default for Mirrors {
 }
 
 impl Mirrors {
-    /// Mirrors `request`, which must already be prepared for its own backend.
+    /// Mirrors `request`, which must already be prepared for its own backend. `pool` has the
+    /// connections to backends. No copy is sent if the memory pool has no room.
     pub fn send(
         &self,
         pool: &Arc<Pool>,
@@ -174,7 +177,8 @@ mod tests {
     #[tokio::test]
     async fn request_mirroring_copies_the_whole_body_or_fails_without_delaying_the_original() {
         for (frames, expected) in [
-            // The end of the body takes the last place in the queue.
+            // Nothing reads the copy until the original is complete, so the copy succeeds only if
+            // all chunks and `Part::End` fit into the queue.
             (MAX_QUEUED_CHUNKS - 1, Some(MAX_QUEUED_CHUNKS - 1)),
             (MAX_QUEUED_CHUNKS + 1, None),
         ] {

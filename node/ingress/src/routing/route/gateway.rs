@@ -40,9 +40,10 @@ impl<'a> Listener<'a> {
     /// Matches a request. `path` is its normalized path, and `interpretations` are other ways in
     /// which a backend might interpret that path.
     ///
-    /// A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`. So
-    /// that no spelling bypasses a guard, the request is refused if one of the `interpretations`
-    /// matches a guard but `path` does not.
+    /// A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`. A
+    /// client could spell that path so that it misses the guard, while the backend still reads it
+    /// as `/admin`. So a request is refused if one of the `interpretations` matches a guard but
+    /// `path` does not.
     pub fn find(
         &self,
         request: &Variables<'_>,
@@ -64,6 +65,8 @@ impl<'a> Listener<'a> {
             port: self.port,
             path: uri.path(),
             query: uri.query(),
+            // The rule matched a prefix of the normalized path. Find its length in `uri.path()`,
+            // where `/a` may be spelled `//%61`.
             prefix: path::prefix_len(uri.path(), &path[..found.prefix]),
         };
         self.apply_rule(&found, url)
@@ -156,6 +159,7 @@ impl<'a> Listener<'a> {
 
     /// The namespace and the backend of the TLSRoute for `host`.
     pub fn tunnel(&self, host: &str) -> Option<(&'a str, Destination<'a>)> {
+        // A TLS connection has no method, path or headers to match, so these are placeholders.
         let request = matcher::Request {
             method: "",
             path: "/",
@@ -199,7 +203,8 @@ impl<'a> Listener<'a> {
     }
 }
 
-/// Returns the `Route` of a rule before any filter is applied.
+/// Returns the `Route` of a rule before any filter is applied. It has a deadline only if the rule
+/// sets a timeout other than zero.
 fn unfiltered_route<'a>(found: &Found<'a, Vec<Target>>) -> Route<'a> {
     let is_grpc = found.compiled.route.is_grpc;
     let (idle_timeout, deadline) = match found.rule.timeout_ms {

@@ -13,7 +13,7 @@ use crate::routing::routes::Routes;
 /// Matches a request. Returns its route, with either a backend or a response from the proxy itself.
 ///
 /// `path` is the request's normalized path, and `interpretations` are other ways in which a backend
-/// might interpret that path.
+/// might interpret that path, such as with `%2F` decoded to a slash.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
@@ -60,7 +60,8 @@ pub(crate) fn find<'a>(
     let Some(target) = routes.target(backend) else {
         return Ok(without_backend(route, NOT_FOUND.into()));
     };
-    // Cookie affinity is one of the optional `features`. Without them, no key is needed.
+    // `affinity_key` identifies the backend in an affinity cookie. Affinity is configured in
+    // `features`, so a backend without `features` needs no key.
     let may_use_affinity = backend_options.features.is_some();
     let destination = Destination {
         upstream: &target.upstream,
@@ -79,6 +80,9 @@ fn without_backend(route: Route<'_>, response: LocalResponse) -> Matched<'_> {
 
 /// Whether one of the path's `interpretations` matches a guarded rule of a different Ingress. A
 /// *guard* is an annotation that restricts access, such as authentication.
+///
+/// For example, `/admin%2Fusers` may match an open rule for `/`, although the backend reads it as
+/// `/admin/users`. Such a request would bypass a guard on `/admin`, so `find` refuses it.
 fn may_evade_guard(
     routes: &Routes,
     rule: &rules::Route<'_>,
@@ -169,6 +173,7 @@ fn choose_backend<'a>(
                 canary_rule.takes(request, caravel_host::random::value())
             })
         };
+        // A cookie decides first. Without one, the canary's annotations decide.
         if !has_cookie_for(main) && (has_cookie_for(canary) || canary_rule_selects_request()) {
             return canary;
         }

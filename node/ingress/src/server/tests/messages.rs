@@ -51,7 +51,9 @@ async fn messages_are_forwarded_with_only_the_necessary_changes() {
         // Upgrades are forwarded, except for one to h2c.
         ("GET / HTTP/1.1\r\nUpgrade: DERP", "Upgrade: DERP", "101 Go\r\nUpgrade: DERP\r\n\r\nraw", "\r\n\r\nraw"),
         ("GET / HTTP/1.1\r\nUpgrade: a, H2C", "GET", "101 Go\r\nUpgrade: h2c", "switched protocols without an upgrade request"),
+        // An informational response is forwarded before the final one.
         ("GET / HTTP/1.1", "GET", "103 Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 204 None", "link: </a>\r\n\r\nHTTP/1.1 204"),
+        // A repeated length is merged, and an encoding other than `chunked` is refused.
         ("GET / HTTP/1.1", "GET", "200 OK\r\nContent-Length: 2, 2\r\n\r\nok", "Content-Length: 2\r\n"),
         ("GET / HTTP/1.1", "GET", "200 OK\r\nTransfer-Encoding: gzip, chunked", "unknown Transfer-Encoding"),
         // The client gets the part of the body before the malformed chunk `zz`.
@@ -119,6 +121,7 @@ async fn a_burst_of_cancelled_requests_closes_the_connection_only_if_it_is_a_flo
         )
     };
     let (proxy, _) = proxy_with_scripted_pod(&[]).await;
+    // The proxy tolerates a burst of 256 cancelled requests (`MAX_CANCELLED`).
     for (cancelled, expected) in [(200, "ok"), (1000, "too_many_resets")] {
         let mut bytes = [
             &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
@@ -220,6 +223,7 @@ async fn a_failure_is_blamed_on_the_side_that_caused_it() {
 
 #[tokio::test]
 async fn requests_skip_a_pod_that_refuses_connections_and_share_a_connection_to_the_other_pod() {
+    // A socket that is bound but does not listen refuses connections.
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let (proxy, listener) = proxy_with_scripted_pod(&[closed.local_addr().unwrap()]).await;
@@ -255,6 +259,7 @@ async fn a_stalled_download_resets_only_its_own_stream() {
         pod
     });
     let mut ticks = ticks.unwrap();
+    // 450 s pass in all, which is well beyond the time that a client may leave data unread.
     for _ in 0..30 {
         send(&mut pod, "x").await;
         assert_eq!(
@@ -294,6 +299,7 @@ async fn a_large_upload_gets_a_wider_flow_control_window() {
         .send_data(Bytes::from(vec![0; 1 << 20]), false)
         .unwrap();
     upload.reserve_capacity(8 << 20);
+    // An ordinary stream has a window of only 256 KiB.
     until("a window of 2 MiB", || upload.capacity() >= 2 << 20).await;
 }
 
