@@ -35,7 +35,7 @@ const MAX_OWNER_NAME_BYTES: usize = 253;
 pub struct KeptLogs {
     pub archive: Archive,
     /// Notified when a record lacks its namespace's UID.
-    unbound: Notify,
+    unbound_record_added: Notify,
 }
 
 impl KeptLogs {
@@ -44,7 +44,7 @@ impl KeptLogs {
         let root = data_dir.join(crate::DIRECTORY);
         Arc::new(Self {
             archive: Archive::open(root, pod_logs.to_owned(), retention),
-            unbound: Notify::new(),
+            unbound_record_added: Notify::new(),
         })
     }
 
@@ -58,7 +58,7 @@ impl KeptLogs {
         }
         let is_unbound = self.archive.track(record_of(pod));
         if is_unbound {
-            self.unbound.notify_one();
+            self.unbound_record_added.notify_one();
         }
     }
 
@@ -95,7 +95,7 @@ impl KeptLogs {
                 }
             }
             // Wait for the next sweep, or for a new unbound record.
-            let _ = tokio::time::timeout_at(sweep_at, self.unbound.notified()).await;
+            let _ = tokio::time::timeout_at(sweep_at, self.unbound_record_added.notified()).await;
             tokio::time::sleep(BATCH_DELAY).await;
         }
     }
@@ -112,15 +112,19 @@ impl KeptLogs {
     async fn reconcile(&self, api: &Api, name: &str) -> kube::Result<()> {
         let pod_uids = caravel_host::blocking(|| self.archive.pods_of(name));
         let namespaces = caravel_client::Api::<Namespace>::all(api.client());
-        let current = api.request(namespaces.get_opt(name)).await?;
-        let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
-        let undecided =
-            caravel_host::blocking(|| self.archive.reconcile(&pod_uids, current.as_ref()));
-        // A record is undecided if the namespace changed after the pod was last seen, so that the
-        // pod may belong to an earlier namespace of the same name.
+        let current_namespace = api.request(namespaces.get_opt(name)).await?;
+        let current_namespace =
+            current_namespace.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
+        let undecided = caravel_host::blocking(|| {
+            self.archive
+                .reconcile(&pod_uids, current_namespace.as_ref())
+        });
+        // The archive cannot decide about an unbound record if the namespace was modified after the
+        // pod was last seen. The namespace might have been deleted and created again, and the pod
+        // would then belong to the deleted one.
         for record in undecided {
-            // The pod was recorded before the namespace was read. If the pod still exists now, the
-            // namespace cannot have been replaced in between, so the pod belongs to `current`.
+            // Deleting a namespace deletes its pods. This pod was recorded before the namespace was
+            // read above. So if the pod still exists, it belongs to the namespace that was read.
             let pods = api.namespaced::<Pod>(name);
             let pod = api.request(pods.get_opt(&record.name)).await;
             let exists = match pod {
@@ -130,8 +134,8 @@ impl KeptLogs {
                 Err(error) if code(&error) == Some(403) => false,
                 Err(error) => return Err(error),
             };
-            // If the pod is gone, its record is bound to no namespace, and no search finds it.
-            let namespace_uid = match &current {
+            // If the pod is gone, `None` binds its record to an empty UID, which no search finds.
+            let namespace_uid = match &current_namespace {
                 Some(namespace) if exists => Some(&*namespace.uid),
                 _ => None,
             };

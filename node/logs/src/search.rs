@@ -36,6 +36,7 @@ pub enum QueryError {
 
 pub struct Search {
     matcher: Matcher,
+    /// The end of the query's time range.
     until: Timestamp,
     max_scanned_bytes: u64,
     /// The pods that the query selects.
@@ -61,9 +62,9 @@ impl Search {
         sources.retain(|source| selects(query, &selector, source));
         let mut cursors = BTreeMap::new();
         for (index, source) in sources.iter().enumerate() {
-            // Only a static pod has no `revision` (resource version), and it can be older than its
-            // namespace. Lines from before the namespace's creation belong to a deleted namespace
-            // of the same name, and are left out.
+            // A static pod can outlive its namespace, which may then be created again. Its lines
+            // from before that creation belong to the deleted namespace, and are left out. Static
+            // pods are the only ones without a `revision` (resource version).
             let since = match source.record.revision {
                 Some(_) => query.since,
                 None => query.since.max(request.namespace.created),
@@ -107,9 +108,9 @@ impl Search {
             let source = &self.sources[source_index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
-                // Skip lines after `until` before matching them. A client continues a truncated
-                // search with an earlier `until`, and a costly pattern must not spend the time
-                // limit on the same lines again.
+                // If a search runs out of time, the client continues it with an earlier `until`.
+                // Matching a costly pattern against the newer lines again could use up the time
+                // limit once more. So those lines are skipped before they are matched.
                 let is_too_new = name.last_written > self.until
                     && line
                         .timestamp
@@ -151,7 +152,8 @@ impl Search {
             Limit::Time
         };
         let unread = self.unread_until().map(|until| Truncated { limit, until });
-        // `dropped` is set if older matches were left out because of the limit on lines.
+        // Older matches can be missing for two reasons: their lines are `unread`, or the limit on
+        // lines has `dropped` them. The result is complete only after the later of the two times.
         let (lines, dropped) = self.newest.finish();
         let summary = Summary {
             truncated: Truncated::later(dropped, unread),

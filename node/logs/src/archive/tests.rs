@@ -80,6 +80,7 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
     node.delete_pod(&flood, 1000);
 
     let tail = node.search(&namespace("flood", "1", 1), "");
+    // The log has 1000 lines of 1000 bytes, and is halved until it fits the limit of 256 KiB.
     assert!((60..250).contains(&tail.len()), "{}", tail.len());
     assert_eq!(tail.last(), Some(&lines[999].1));
     // Disk pressure deletes half of the archive, from the largest namespaces first.
@@ -92,16 +93,16 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
 #[test]
 fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     let node = Node::new(MIB);
-    // A pod's record is *bound* once it has the UID of its namespace. `reconcile` binds the records
-    // that belong to the `current` namespace, deletes the logs of earlier namespaces of that name,
-    // and returns the records that it cannot decide on.
+    // The archive has a record of each pod. `reconcile` *binds* the records that belong to the
+    // `current` namespace, by storing its UID in them. It also deletes the logs of earlier
+    // namespaces of that name, and returns the records whose namespace it cannot tell.
     let reconcile = |current| {
         let pods = node.archive.pods_of("shop");
         node.archive.reconcile(&pods, current)
     };
     let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
-    // Three pods start in the old namespace: `bound` and `static` before the reconcile, and
-    // `unbound` after it.
+    // Three pods start in the old namespace. The first reconcile binds the pods `bound` and
+    // `static`, but not the pod `unbound`, which starts after it.
     let bound = node.start_pod("shop", "bound");
     // A static pod has no resource version, and keeps running while its namespace is recreated.
     let static_pod = PodRecord {
@@ -127,12 +128,14 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
         ..new
     };
     assert_eq!(node.search(&new, ""), ["after"]);
-    // This deletes the archived logs of `bound` and `static`. The record of `unbound` is undecided,
-    // because its resource version 10 is older than the 20 of the namespace.
+    // This deletes the archived logs of `bound` and `static`, which have the old namespace's UID.
+    // `unbound` was last seen at resource version 10, and the namespace changed at 20. That change
+    // could be an edit or a new creation, so the record is returned as undecided.
     assert_eq!(reconcile(Some(&new)), [unbound]);
     // `None` reports that the undecided pod no longer exists.
     node.archive.bind("unbound", None);
     assert_eq!(reconcile(Some(&new)), []);
+    // No search finds `unbound` now, but its files are still in the archive.
     assert_eq!(node.kept_pods(), 1);
     node.delete_pod(&static_pod, 8);
     assert_eq!(node.search(&new, ""), ["after"]);
