@@ -126,7 +126,8 @@ impl PodNetwork {
         let bridge = prepare(&self.links, &self.config, mtu).await?;
         self.bridge.store(bridge, Ordering::Relaxed);
         self.mtu.store(mtu, Ordering::Relaxed);
-        // Each value is the index of the port's bridge, and the port's MTU.
+        // `ports` maps a veth's name to its bridge's index and its MTU. A pod is reconnected if its
+        // veth is missing, is not on this bridge, or has another MTU.
         let ports = self.links.bridge_ports().await?;
         for (uid, netns) in pods {
             if let Some(ip) = ipam.get(uid)
@@ -134,8 +135,8 @@ impl PodNetwork {
             {
                 let reconnected = async {
                     self.connect(netns, uid, ip).await?;
-                    // Set the MTU of the veth's host end last, so that a correct MTU on the host
-                    // end proves that the pod's end is correct too.
+                    // Set the MTU of the veth's host end last, because the check above sees only
+                    // that end. If changing the pod's end fails, the next repair then tries again.
                     Ok::<_, NetworkError>(self.links.bring_up(&veth_name(uid), mtu).await?)
                 };
                 match reconnected.await {

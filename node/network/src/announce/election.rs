@@ -5,7 +5,8 @@
 //! *announces* the address to all hosts, by gratuitous ARP or its IPv6 equivalent.
 //!
 //! An owner keeps its address until it fails or its [`Fitness`] becomes poor, so a former owner
-//! that comes back causes no failover. A failover looks like this:
+//! that comes back causes no failover. In this failover, `skew` is a short delay that differs
+//! between machines:
 //!
 //! ```text
 //!    0 ms         the owner sends its last advertisement, and dies
@@ -22,9 +23,9 @@ const OWNER_TIMEOUT: Duration = Duration::from_millis(1200);
 const MAX_SKEW_MS: u64 = 300;
 /// A candidate becomes the owner if no greater claim arrives within this time.
 const CLAIM_DURATION: Duration = Duration::from_millis(150);
-/// A new owner sends this many announcements, `ANNOUNCEMENT_INTERVAL` apart. A former owner that
-/// was killed keeps the address on its link for a few seconds. The announcements must continue
-/// until that address has expired.
+/// A new owner sends this many announcements, `ANNOUNCEMENT_INTERVAL` apart. If the former owner's
+/// process was killed, its kernel keeps the address for a few seconds, and may still answer ARP
+/// requests for it. The announcements must therefore continue until that kernel drops the address.
 const ANNOUNCEMENTS: u8 = 8;
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -127,6 +128,8 @@ impl Election {
             Fitness::Poor => now + self.skew + Duration::from_millis(MAX_SKEW_MS),
             _ => now + self.skew,
         };
+        // A standby machine treats the address as free if the sender has released it, or if the
+        // sender is poor and this machine is good.
         let can_replace_sender = claim == Claim::Poor && fitness == Fitness::Good;
         let is_vacant = claim == Claim::Released || can_replace_sender;
         // The generations are compared first, then the claims, and then the IDs.
@@ -150,7 +153,8 @@ impl Election {
                 next,
             } => {
                 self.must_advertise = true;
-                // The segment's hosts may have cached the other owner's MAC address.
+                // The sender may have acted as the owner too, so the hosts on the network may have
+                // cached its MAC address. Announce the address again.
                 if matches!(claim, Claim::Held | Claim::Poor) {
                     *announcements = ANNOUNCEMENTS;
                     *next = now;
@@ -201,8 +205,8 @@ impl Election {
     }
 
     /// If this process was paused while it owned the address, makes it claim the address anew.
-    /// Another machine may have taken over meanwhile. That machine must keep the address, but could
-    /// lose it if both claimed to be the owner.
+    /// Another machine may have taken over meanwhile, and should keep the address. If both machines
+    /// advertised `Held`, their IDs would decide. `Claiming` always loses to `Held`.
     fn reclaim_after_pause(&mut self, now: Instant) {
         let was_paused = now.duration_since(self.last_active) > OWNER_TIMEOUT;
         self.last_active = now;

@@ -2,6 +2,9 @@
 //! and neighbour solicitations for the IPs that this machine owns.
 //!
 //! The machines that could own an IP broadcast their claims to it, and the strongest claim wins.
+//! A frame with such claims is an *advertisement*. An *announcement* is the gratuitous ARP (or its
+//! IPv6 equivalent) with which the winner draws the IP's traffic to itself.
+//!
 //! The loop in [`announce`] has three steps:
 //!
 //! 1. `set_addresses` starts and stops elections, when the wanted IPs or the links have changed.
@@ -48,6 +51,7 @@ pub struct Announcements {
     /// address, which is one of the machine's own. A virtual IP that is in none of the machine's
     /// subnets is announced on the link that has the fallback address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
+    /// A machine of poor fitness owns an address only if there is no other candidate.
     pub fitness: Fitness,
     /// The cluster's generation, a number that rises when the cluster is restored or reset. If it
     /// is set, machines of an older generation must give up the addresses.
@@ -70,6 +74,7 @@ struct Entry {
     _group: Option<UdpSocket>,
 }
 
+/// This machine's part in all elections.
 struct Speaker {
     id: u64,
     generation: Option<u64>,
@@ -107,6 +112,7 @@ pub async fn announce(
     let mut monitor: Option<Monitor> = None;
     let (mut list_links_at, mut tick_at) = (Instant::now(), Instant::now());
     loop {
+        // Keep the last known generation while `wanted` has none.
         speaker.generation = wanted.borrow().generation.or(speaker.generation);
         if list_links_at <= Instant::now() {
             let addresses = wanted.borrow_and_update().addresses.clone();
@@ -264,6 +270,7 @@ impl Speaker {
         };
         let entry = Entry {
             link,
+            // The hash varies the election's timing, which spreads the IPs over the machines.
             election: Election::new(self.id, hash((self.id, address)), Instant::now()),
             is_leased: false,
             _group: group,
@@ -327,8 +334,7 @@ impl Speaker {
         }
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &mut self.entries {
-            // `step.advertise` asks for an immediate claim, and `step.announce` for a gratuitous
-            // ARP or an unsolicited neighbour advertisement.
+            // `step` says whether to send an advertisement or an announcement right now.
             let step = entry.election.tick(now);
             let link = entry.link;
             match entry.election.claim(fitness) {

@@ -17,10 +17,11 @@ static TRANSACTIONS_ENDED: AtomicU64 = AtomicU64::new(0);
 
 /// Marks a running nftables transaction of this process.
 ///
-/// A large transaction overflows the buffer of every subscription, so the notifications are lost.
-/// If such an overflow counted as a change by another process, the daemon's reconcilers would
-/// rebuild their tables in response to each other forever. A real change by another process during
-/// such a transaction is therefore not reported, but the reconcilers' periodic checks find it.
+/// A large transaction overflows the buffer of every nftables subscription, and notifications are
+/// lost. An overflow normally counts as a change, so each reconciler would rebuild its table. Each
+/// rebuild could cause the next overflow, without end. So an overflow is ignored if this process
+/// has run a transaction. A change by another process may be lost in such an overflow, but the
+/// reconcilers' periodic checks find that change.
 pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
@@ -39,6 +40,7 @@ impl Drop for OwnTransaction {
 /// A subscription in the network namespace in which it was opened.
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
+    /// Decides whether a netlink datagram reports a change that the subscriber cares about.
     is_relevant: fn(&[u8]) -> bool,
     /// The value of `TRANSACTIONS_ENDED` at the last call of `drain`. It is `None` unless the
     /// subscription is for nftables.
@@ -160,7 +162,8 @@ impl Monitor {
             .ended_at_last_drain
             .as_ref()
             .map(|last| last.swap(TRANSACTIONS_ENDED.load(SeqCst), SeqCst));
-        // Whether a transaction of this process has run at any time since the previous drain.
+        // Whether a transaction of this process has run at any time since the previous drain. If
+        // more transactions have begun by now than had ended then, one of them has run in between.
         let has_own_transaction_run = || match ended_at_previous_drain {
             Some(ended) => TRANSACTIONS_BEGUN.load(SeqCst) != ended,
             None => false,
@@ -202,6 +205,7 @@ fn changes_rules(datagram: &[u8]) -> bool {
 /// Whether the notification is about `table`. Every nftables notification carries its table's name
 /// as attribute 1.
 fn names_table(datagram: &[u8], table: &str) -> bool {
+    // Search the datagram for the bytes of that attribute: its length, its type 1, and the name.
     // The length includes the attribute's four-byte header and the name's terminating NUL.
     let length = u16::try_from(table.len() + 5).unwrap_or(0).to_ne_bytes();
     let attribute = [&length[..], &1u16.to_ne_bytes(), table.as_bytes(), b"\0"].concat();

@@ -40,7 +40,8 @@ pub struct EncryptedPlan {
 }
 
 /// Computes the peers and routes. A node gets neither if it has no key, or if it has the same key
-/// as a node earlier in the list. The API server normally refuses a duplicate key.
+/// as a node earlier in the list. The API server normally refuses a duplicate key. `cluster` has
+/// the cluster's pod ranges, and `holders` says which node has answered a probe at each IP.
 ///
 /// For example, for a node with the IP 192.0.2.2 and the pod range 10.42.1.0/24:
 ///
@@ -59,9 +60,11 @@ pub fn plan(
     // This maps each WireGuard key to the index of its peer in `plan.peers`.
     let mut peer_indexes: HashMap<PublicKey, usize> = HashMap::new();
     let routable = routes::routable_ranges(own, nodes, cluster, &mut plan.routes.overlapping);
+    // These are the IPs of `plan.node_ips`, each with the name of the node that it is carried to.
     let mut carried = BTreeSet::new();
     // A dual-stack node appears twice here, once for each pod range.
     for &(node, cidr) in &routable {
+        // `member` has the node's WireGuard settings, such as its key.
         let Some(member) = &node.wireguard else {
             continue;
         };
@@ -173,8 +176,9 @@ pub fn is_unicast(ip: IpAddr) -> bool {
 /// Builds the nftables table that drops pod traffic outside WireGuard. Without the table, a packet
 /// for another node's pod would take the default route whenever the route to that node is missing.
 ///
-/// The table also DNATs WireGuard's `port` to the same port. That rule comes before all other DNAT
-/// rules, so no pod's host port can capture WireGuard's traffic.
+/// A pod whose host port is WireGuard's `port` would capture WireGuard's traffic with a DNAT rule.
+/// Only the first matching DNAT rule applies. So the table has an earlier one that changes nothing:
+/// it maps `port` to the same port.
 ///
 /// On any link but the bridge, WireGuard and loopback, the three drop rules match:
 ///
@@ -264,6 +268,7 @@ mod tests {
         let own = node(0, "192.0.2.1", NO_KEY, UNTRUSTED);
         let holders = Holders::from([("192.0.2.2".parse().unwrap(), "1".to_owned())]);
         // Each case describes node 2. The last column says whether its address is replaced.
+        // It is replaced unless node 2 has a key, is trusted, and shares the address with no node.
         for (case, address, second_key, is_trusted, is_replaced) in [
             ("behind NAT", "10.0.0.2", key(), UNTRUSTED, true),
             ("trusted", "10.0.0.2", key(), TRUSTED, false),

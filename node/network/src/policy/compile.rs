@@ -31,7 +31,8 @@ use super::table::Table;
 use super::{ClusterObjects, LocalNode, keys_in};
 use crate::nftables::syntax::Syntax as _;
 
-/// A rule's only port match is repeated for each peer if it has fewer bytes than this.
+/// A *match* is the condition of an nftables rule, such as `tcp dport 5432`. A port match below
+/// this length is short enough to be repeated in the rule of each peer.
 const SHORT_MATCH_BYTES: usize = 100;
 
 /// One namespace's part of the table of one IP family.
@@ -148,7 +149,7 @@ pub(super) fn compile(
             compiled.pods.insert(uid.clone(), ip);
         }
     }
-    // The jumps of each isolated pod.
+    // For each pod and direction that a policy isolates, the jumps to the policies' chains.
     let mut isolated: BTreeMap<(Direction, IpAddr), Vec<String>> = BTreeMap::new();
     for (key, policy) in objects.policies.range(keys_in(namespace)) {
         #[cfg(test)]
@@ -171,11 +172,13 @@ pub(super) fn compile(
             let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
             let fits_budget = builder.spend(selected.len() * RULE_COST).is_ok()
                 && add_policy_chain(&mut builder, &chain, namespace, direction, &rules).is_ok();
-            // A failure exhausts the budget, so no later policy can succeed and pick up the partial
-            // chains that remain in the builder.
+            // A policy that does not fit leaves unfinished chains in `builder.table`. They are
+            // never merged: the failure sets the remaining budget to zero, so all later policies
+            // fail too.
             if fits_budget {
                 compiled.table.merge(std::mem::take(&mut builder.table));
                 compiled.sets.extend(builder.new_set_names.drain(..));
+                // `builder.budget` is the part of `BUDGET` that is still unspent.
                 compiled.cost = BUDGET - builder.budget - builder.set_cost;
             } else {
                 compiled.over_budget.insert(key.clone());

@@ -39,8 +39,8 @@ impl Filter {
         }
     }
 
-    /// Returns the namespaces whose rules now cost more than `BUDGET`, because the sets of pods
-    /// that the rules refer to have grown.
+    /// Returns the namespaces that now exceed `BUDGET`, the limit on the estimated work to compile
+    /// and load a namespace's rules. That work grows with the sets of pods that the rules refer to.
     pub fn newly_over_budget(&self, objects: &ClusterObjects) -> impl Iterator<Item = &String> {
         let newly_over_budget = self.namespaces.iter().filter(|(_, compiled)| {
             let sets = compiled.sets.iter().filter_map(|name| self.sets.get(name));
@@ -49,12 +49,13 @@ impl Filter {
         newly_over_budget.map(|(name, _)| name)
     }
 
-    /// Removes the chains of deleted pods at once, without waiting for their namespace to be
-    /// recompiled, because a new pod may get a deleted pod's IP.
-    pub fn forget_pods(&mut self, machine: &LocalNode, change: &mut Change) {
+    /// Removes the chains of deleted pods, without waiting for their namespace to be recompiled. A
+    /// pod's chains are named after its IP, so they would clash with those of a new pod at that IP.
+    pub fn forget_pods(&mut self, local_node: &LocalNode, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
+            // A pod also counts as deleted if its details are unknown or it no longer has this IP.
             let is_deleted = |uid: &String, ip: &mut IpAddr| {
-                let Some((_, Some(pod))) = machine.pods.get(uid) else {
+                let Some((_, Some(pod))) = local_node.pods.get(uid) else {
                     return true;
                 };
                 pod.ips().all(|current| current != *ip)
@@ -76,7 +77,8 @@ impl Filter {
         change: &mut Change,
     ) {
         let (compiled, new_sets) = compile(namespace, inputs, self.family, &self.sets);
-        // Add the new sets, except those that were built for a policy that exceeded the budget.
+        // Add the new sets that the rules use. A policy that exceeded the budget gets no rules, so
+        // the sets that were already built for that policy may be unused.
         for (name, set) in new_sets
             .into_iter()
             .filter(|(name, _)| compiled.sets.contains(name))
@@ -107,7 +109,7 @@ impl Filter {
 
     /// Completes a change: removes unused sets and rebuilds `base`. Returns the IPs of the local
     /// pods that are isolated in at least one direction.
-    pub fn finish(&mut self, machine: &LocalNode, change: &mut Change) -> BTreeSet<IpAddr> {
+    pub fn finish(&mut self, local_node: &LocalNode, change: &mut Change) -> BTreeSet<IpAddr> {
         for (name, _) in self.sets.extract_if(.., |_, set| set.users == 0) {
             change.new.sets.remove(&name);
             // Listing the set only in the old version deletes it.
@@ -115,11 +117,12 @@ impl Filter {
         }
         let mut base = Table::default();
         let mut isolated = BTreeSet::new();
-        for (uid, (ips, pod)) in &machine.pods {
+        for (uid, (ips, pod)) in &local_node.pods {
             let Some(ip) = self.family.find(ips.iter().copied()) else {
                 continue;
             };
-            // `compiled` is the pod's namespace, but only if that was compiled with this pod.
+            // Find the compiled rules of the pod's namespace. The result is `None` if the pod's
+            // details are unknown, or if the rules were compiled before the pod existed.
             let compiled = pod
                 .as_ref()
                 .and_then(|pod| self.namespaces.get(&pod.namespace));
@@ -142,7 +145,7 @@ impl Filter {
         }
         add_base_chains(&mut base, &isolated, self.family);
         // The rules that allow other nodes' Ingress proxies match the set `nodes`.
-        let nodes = machine.nodes.iter().filter(|ip| self.family.has(**ip));
+        let nodes = local_node.nodes.iter().filter(|ip| self.family.has(**ip));
         base.add_set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
         change.new.merge(base.clone());
         change.old.merge(std::mem::replace(&mut self.base, base));

@@ -40,19 +40,22 @@ pub(super) struct OverBudget;
 
 /// Compiles the policies of one namespace for one IP family.
 pub(super) struct Builder<'a> {
-    /// The cluster's policies, namespaces and pods. A `Peer` is a pod's labels, IPs and ports.
+    /// The cluster's policies, namespaces and pods. Each pod is a `Peer`, with its labels, IPs and
+    /// ports. That type is not the `NetworkPolicyPeer` that a rule lists in `from` or `to`.
     pub objects: &'a ClusterObjects,
     /// The properties of this node.
     pub machine: &'a LocalNode,
     pub family: Family,
-    /// The sets that the table already has. `new_sets` collects the new ones.
+    /// The sets that are already built, and can be reused.
     pub existing: &'a Sets,
+    /// The sets that this builder had to build, because `existing` lacks them.
     pub new_sets: Sets,
-    /// The sets that were charged to the namespace's budget, and their total cost.
+    /// The sets that the namespace has paid for, whether reused or built, and their total cost.
     pub charged_sets: BTreeSet<String>,
     pub set_cost: usize,
-    /// The chains and the newly charged sets of the policy that is being compiled.
+    /// The chains of the policy that is being compiled.
     pub table: Table,
+    /// The names that this policy has added to `charged_sets`.
     pub new_set_names: Vec<String>,
     /// The remainder of the namespace's budget.
     pub budget: usize,
@@ -230,8 +233,9 @@ impl<'a> Builder<'a> {
 
     /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them. The
     /// proxy is not a pod, but policies can select it as if it were one, by a fixed namespace and
-    /// label. The proxy sends its packets from a node's address with the maximum TTL. A packet that
-    /// the other node has only forwarded has a lower TTL.
+    /// label. A node's source address does not identify the proxy, because packets that the node
+    /// only forwards can have it too. So the proxy sends with the maximum TTL, and the match checks
+    /// the TTL, which is lower in a forwarded packet.
     pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
         let (key, value) = ingress_identity::LABEL;
         let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
@@ -256,6 +260,7 @@ impl<'a> Builder<'a> {
         peers: &[NetworkPolicyPeer],
         ports: &[NetworkPolicyPort],
     ) -> Vec<String> {
+        // These matches are added only for the IP family of the DNS server's address.
         if !self.family.has(self.machine.dns) {
             return Vec::new();
         }

@@ -25,8 +25,8 @@ pub(super) struct NamedSet {
     members: Members,
     /// The number of pods in the namespaces that the set covers, each of which must be examined.
     candidates: usize,
-    /// Each element, with the number of pods that have it. During the reuse of an IP, that can be
-    /// more than one pod.
+    /// Each element, with the number of pods that have it. A new pod can reuse an IP while the old
+    /// pod is still listed, so the number can exceed 1.
     elements: BTreeMap<String, usize>,
     /// The number of namespaces whose rules refer to the set.
     pub users: usize,
@@ -50,8 +50,8 @@ impl NamedSet {
     }
 
     /// Returns the estimated work of building the set. Each namespace has a budget for such costs.
-    /// Every namespace that uses the set is charged in full, so that no namespace can push another
-    /// over its budget.
+    /// Every namespace that uses the set is charged in full. If the users split the cost, one that
+    /// stopped using the set would raise the others' shares, and could push them over their budget.
     pub fn cost(&self, objects: &ClusterObjects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
@@ -71,9 +71,9 @@ impl NamedSet {
     }
 }
 
-/// A pod to remove from the sets or to add to them. The `ClusterObjects` supply the labels of the pod's
-/// namespace: the old snapshot for a removal, and the new snapshot for an addition. The number is
-/// [`REMOVE`] or [`ADD`].
+/// A pod to remove from the sets or to add to them. The `ClusterObjects` supply the labels of the
+/// pod's namespace: the old snapshot for a removal, and the new snapshot for an addition. The
+/// number is [`REMOVE`] or [`ADD`].
 pub(super) type PodDelta<'a> = (&'a Peer, &'a ClusterObjects, isize);
 
 const REMOVE: isize = -1;
@@ -86,15 +86,16 @@ pub(super) fn pod_deltas<'a>(
     old: (&'a ClusterObjects, &'a LocalNode),
     new: (&'a ClusterObjects, &'a LocalNode),
 ) -> Vec<PodDelta<'a>> {
-    let (old_objects, old_machine) = old;
-    let (new_objects, new_machine) = new;
+    let (old_objects, old_node) = old;
+    let (new_objects, new_node) = new;
     let relabelled = differences(&old_objects.namespaces, &new_objects.namespaces);
     let relabelled = BTreeSet::from_iter(relabelled.map(|(name, _, _)| name));
     let changed = Vec::from_iter(differences(&old_objects.pods, &new_objects.pods));
     let mut pod_deltas = Vec::new();
-    // The first pass removes the old versions of pods, and the second adds the new versions.
-    let passes = [(old, new_machine, REMOVE), (new, old_machine, ADD)];
-    for ((objects, machine), other_machine, sign) in passes {
+    // The first pass removes the old versions of pods, and the second adds the new versions. Each
+    // pass also gets the other version of the `LocalNode`, to find the local pods that changed.
+    let passes = [(old, new_node, REMOVE), (new, old_node, ADD)];
+    for ((objects, node), other_node, sign) in passes {
         let is_relabelled = |pod: &&Peer| relabelled.contains(&pod.namespace);
         let changed_pods = changed
             .iter()
@@ -109,11 +110,11 @@ pub(super) fn pod_deltas<'a>(
             .map(|pod| &**pod)
             .filter(|pod| !is_relabelled(pod))
             .chain(pods_in_relabelled.map(|(_, pod)| &**pod))
-            .filter(|pod| machine.is_remote(pod));
-        let changed_local = machine
-            .pods_differing_from(other_machine)
+            .filter(|pod| node.is_remote(pod));
+        let changed_local = node
+            .pods_differing_from(other_node)
             .filter(|pod| !is_relabelled(pod));
-        let local = changed_local.chain(machine.local_pods().filter(is_relabelled));
+        let local = changed_local.chain(node.local_pods().filter(is_relabelled));
         pod_deltas.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
     }
     pod_deltas

@@ -70,8 +70,8 @@ impl State {
         let pod_deltas = sets::pod_deltas((&old_objects, &old_machine), (objects, machine));
         let mut changes = self.no_changes();
         let mut stale = BTreeSet::new();
-        // Step 1. A set that grows can push a namespace over its budget, the limit on the cost of
-        // its rules. Such a namespace becomes stale.
+        // Step 1. Each namespace has a *budget*, which limits the cost of its rules. If a growing
+        // set pushes a namespace over its budget, the namespace becomes stale.
         for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
             sets::update(&mut filter.sets, &pod_deltas, filter.family, change);
             filter.forget_pods(machine, change);
@@ -136,9 +136,10 @@ impl State {
             .collect()
     }
 
-    /// Marks the namespaces over their budget as stale. Their compilation stopped early, so some of
-    /// their sets were never built. Nothing therefore notices when those sets would shrink enough
-    /// to fit, and only a retry finds out.
+    /// Marks the namespaces over their budget as stale, to find out whether they fit now. The
+    /// compilation of such a namespace stopped early, so some of its sets of pod IPs were never
+    /// built. When pods of a missing set are deleted, no tracked set shrinks, and nothing else
+    /// would make the namespace stale.
     pub fn retry_over_budget(&mut self) {
         let keys = self.over_budget();
         self.mark_stale(
@@ -163,7 +164,8 @@ impl State {
     ///   the transaction is quick.
     /// - If the pod's namespace has policies, it jumps the queue.
     fn next_turn(&mut self) -> Vec<String> {
-        // The namespaces that have a new pod, for which no rules are compiled yet.
+        // Find the namespaces that have a new pod: one that no IP family's table has compiled yet.
+        // Pods whose namespace and labels are still unknown are skipped.
         let mut with_new_pod = BTreeSet::new();
         for (uid, (_, pod)) in &self.machine.pods {
             let Some(pod) = pod else { continue };
@@ -179,12 +181,13 @@ impl State {
             |name: &String| self.objects.policies.range(keys_in(name)).next().is_some();
         let (mut with_policy, mut turn): (Vec<_>, Vec<_>) =
             self.stale.drain(..).partition(has_policy);
-        // So far, `turn` has only the namespaces without a policy.
+        // The first exception. So far, `turn` has only the namespaces without a policy.
         let turn_has_new_pod = turn.iter().any(|name| with_new_pod.contains(name));
         let leaves_out_policies =
             turn_has_new_pod && !with_policy.is_empty() && !self.skipped_last_turn;
         self.skipped_last_turn = leaves_out_policies;
         if !leaves_out_policies && !with_policy.is_empty() {
+            // The second exception. If it does not apply, take the longest waiting, at index 0.
             let first_with_new_pod = with_policy
                 .iter()
                 .position(|name| with_new_pod.contains(name));

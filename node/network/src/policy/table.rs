@@ -130,7 +130,8 @@ impl Table {
         }
     }
 
-    /// Deletes elements before it adds others, because a map's key may get a new value.
+    /// To give a map's key a new value, its old element must be deleted before the new one is
+    /// added. So deletions come first.
     fn update_elements(&self, old: &Table, table: &str, lines: &mut Vec<String>) {
         let no_elements = BTreeSet::new();
         for (name, set) in &self.sets {

@@ -1,6 +1,6 @@
 //! Tests the nftables rules that NetworkPolicies compile to. `tests/e2e` sends real packets through
-//! these rules. The compiler's inputs are the API `ClusterObjects`, and the `LocalNode`: this node's own
-//! addresses and local pods.
+//! these rules. The compiler's inputs are the API `ClusterObjects`, and the `LocalNode`: this node's
+//! own addresses and local pods.
 //!
 //! Each namespace has a *budget*, a limit on the cost of its rules. A changed namespace is *stale*
 //! until it is recompiled. `State::advance` returns the next nft script, and recompiles at most one
@@ -22,8 +22,8 @@ thread_local! {
     pub(super) static POLICIES_VISITED: Cell<usize> = const { Cell::new(0) };
 }
 
-fn compile(objects: &ClusterObjects, machine: &LocalNode) -> State {
-    State::new(objects, machine).0
+fn compile(objects: &ClusterObjects, local_node: &LocalNode) -> State {
+    State::new(objects, local_node).0
 }
 
 /// Assembles the table of the first IP family from its base chains, the chains of each namespace,
@@ -40,8 +40,8 @@ fn full_table(state: &State) -> table::Table {
     table
 }
 
-fn add_local(machine: &mut LocalNode, uid: &str, pod: Peer) {
-    machine
+fn add_local(local_node: &mut LocalNode, uid: &str, pod: Peer) {
+    local_node
         .pods
         .insert(uid.into(), (pod.ips().collect(), Some(pod)));
 }
@@ -53,8 +53,8 @@ fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
 }
 
 /// Builds the local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for
-/// all pods of `a`. `a/stale` is an outdated API object with the IP of the local `b/db`, and must
-/// be ignored.
+/// all pods of `a`. The API also still lists a former pod, `a/stale`, whose IP now belongs to the
+/// local `b/db`. That pod must be ignored.
 fn cluster(spec: Value) -> (ClusterObjects, LocalNode) {
     let mut objects = ClusterObjects::default();
     let policy = serde_json::from_value(json!({"spec": spec})).unwrap();
@@ -71,7 +71,7 @@ fn cluster(spec: Value) -> (ClusterObjects, LocalNode) {
         objects.pods.insert(key.into(), Arc::new(pod));
     }
     let local = [pod("a", "db", "10.42.0.2"), pod("b", "db", "10.42.0.3")];
-    let machine = LocalNode {
+    let local_node = LocalNode {
         ranges: "10.42.0.0/24".parse().unwrap(),
         is_builtin: true,
         pods: (local.map(|pod| (pod.namespace.clone(), (vec![pod.ip], Some(pod))))).into(),
@@ -80,7 +80,7 @@ fn cluster(spec: Value) -> (ClusterObjects, LocalNode) {
         api_service_addresses: vec!["192.0.2.1:6443".parse().unwrap()],
         nodes: Arc::new(["192.0.2.2".parse().unwrap()].into()),
     };
-    (objects, machine)
+    (objects, local_node)
 }
 
 /// Returns the rules of the chain `pod/{ip_and_direction}`, with jumps followed and sets written
@@ -125,8 +125,8 @@ fn a_policy_without_policy_types_gets_the_default_types() {
         (json!({}), [true, false]),
         (json!({"egress": [{}]}), [true, true]),
     ] {
-        let (objects, machine) = cluster(spec);
-        let compiled = compile(&objects, &machine);
+        let (objects, local_node) = cluster(spec);
+        let compiled = compile(&objects, &local_node);
         let isolated = ["10.42.0.2/ingress", "10.42.0.2/egress"]
             .map(|chain| allowed(&compiled, chain).is_some());
         assert_eq!(isolated, expected);
@@ -143,10 +143,12 @@ fn rules_allow_their_peers_and_ports() {
     let dns =
         json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
     // Columns: the direction, the policy's rules, and the expected rules for the pod `a/db`. Square
-    // brackets show the elements of a named set. The built-in Ingress proxy is not a pod, and is
-    // recognized by a node's address and the TTL 254. The node's own DNS server and its load
-    // balancer for the API (port 6444) are at 10.43.0.10. The named port `http` is 8002 in the pods
-    // `db`, and 8003 in the pods `web`.
+    // brackets show the elements of a named set.
+    //
+    // - The built-in Ingress proxy is not a pod. It sends from a node's address with the TTL 255,
+    //   which the receiving node has lowered to 254.
+    // - The node's DNS server and its load balancer for the API (port 6444) are at 10.43.0.10.
+    // - The named port `http` is 8002 in the pods `db`, and 8003 in the pods `web`.
     #[rustfmt::skip] // a table
     let cases: &[(&str, Value, &[&str])] = &[
         ("ingress", json!([]), &[]),
@@ -172,8 +174,8 @@ fn rules_allow_their_peers_and_ports() {
         ("egress", json!([{"ports": [{"port": 80}]}]), &["tcp dport 80 accept"]),
     ];
     for (direction, rules, expected) in cases {
-        let (objects, machine) = cluster(json!({"policyTypes": [direction], *direction: rules}));
-        let compiled = compile(&objects, &machine);
+        let (objects, local_node) = cluster(json!({"policyTypes": [direction], *direction: rules}));
+        let compiled = compile(&objects, &local_node);
         let found = allowed(&compiled, &format!("10.42.0.2/{direction}"));
         assert_eq!(found.unwrap(), *expected, "{rules}");
         let pods = full_table(&compiled)
@@ -187,20 +189,20 @@ fn rules_allow_their_peers_and_ports() {
 #[test]
 fn deleting_a_peer_pod_changes_only_one_set_element() {
     let rule = json!({"from": [{"namespaceSelector": {}}]});
-    let (mut objects, machine) =
+    let (mut objects, local_node) =
         cluster(json!({"policyTypes": ["Ingress"], "ingress": [rule, rule]}));
-    let mut state = compile(&objects, &machine);
+    let mut state = compile(&objects, &local_node);
     objects.pods.remove("b/web");
-    let script = state.advance(&objects, &machine);
+    let script = state.advance(&objects, &local_node);
     assert!(script.starts_with("delete element") && script.ends_with(" { 10.42.1.3 }\n"));
     assert_eq!(script.lines().count(), 1);
 }
 
 #[test]
 fn a_local_pod_with_unknown_labels_is_isolated() {
-    let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"]}));
-    (machine.pods).insert("c".into(), (vec!["10.42.0.9".parse().unwrap()], None));
-    let compiled = compile(&objects, &machine);
+    let (objects, mut local_node) = cluster(json!({"policyTypes": ["Ingress"]}));
+    (local_node.pods).insert("c".into(), (vec!["10.42.0.9".parse().unwrap()], None));
+    let compiled = compile(&objects, &local_node);
     assert_eq!(allowed(&compiled, "10.42.0.9/egress"), Some(Vec::new()));
 }
 
@@ -212,11 +214,12 @@ fn an_over_budget_network_policy_fails_closed_without_affecting_other_namespaces
     let with_set = json!({"ports": [{"port": 1}, {"port": 3}]});
     let blocks = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.{number}.0.0/24")}}));
     let with_ranges = json!({"from": Vec::from_iter(blocks)});
-    // Each case repeats one rule often enough to exceed the budget.
+    // Each case repeats one rule often enough to exceed the budget. The budget fits about 5000
+    // empty rules, and fewer rules with a set of ports or with many IP ranges.
     for (rule, count) in [(json!({}), 5001), (with_set, 1400), (with_ranges, 300)] {
-        let (mut objects, machine) = cluster(spec(&rule, count));
+        let (mut objects, local_node) = cluster(spec(&rule, count));
         objects.policies.insert("b/p".into(), small.clone());
-        let compiled = compile(&objects, &machine);
+        let compiled = compile(&objects, &local_node);
         assert_eq!(Vec::from_iter(compiled.over_budget()), ["a/p"]);
         // The pod `a/db` is isolated and accepts nothing, while `b/db` has its usual rule.
         assert_eq!(allowed(&compiled, "10.42.0.2/ingress"), Some(Vec::new()));
@@ -233,14 +236,14 @@ fn an_over_budget_network_policy_fails_closed_without_affecting_other_namespaces
 fn each_ip_family_has_its_own_peers_and_ip_blocks() {
     let blocks = ["fd00::/8", "10.0.0.0/8"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
     let rules = json!([{"from": blocks}, {"from": [{"podSelector": {}}]}]);
-    let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
-    machine.ranges = "fd42::/64,10.42.0.0/24".parse().unwrap();
+    let (objects, mut local_node) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
+    local_node.ranges = "fd42::/64,10.42.0.0/24".parse().unwrap();
     // Give `a/db`, whose UID is `a`, an IPv6 address. IPv6 is the first family here, so `allowed`
     // reads the IPv6 table. A chain's name has dots instead of colons.
-    let (ips, pod) = machine.pods.get_mut("a").unwrap();
+    let (ips, pod) = local_node.pods.get_mut("a").unwrap();
     ips.push("fd42::2".parse().unwrap());
     pod.as_mut().unwrap().second_ip = Some(ips[1]);
-    let compiled = compile(&objects, &machine);
+    let compiled = compile(&objects, &local_node);
     let expected = [
         "ip6 saddr fd00::-fdff:ffff:ffff:ffff:ffff:ffff:ffff:ffff accept",
         "ip6 saddr [fd42::2] accept",
@@ -271,7 +274,7 @@ fn random_egress_spec(app: &str, draw: &mut impl FnMut(usize) -> usize) -> Value
 /// Removes the local pod that has a random IP. Usually a new pod takes the IP, and sometimes the
 /// node does not know the new pod's labels.
 fn replace_local_pod(
-    machine: &mut LocalNode,
+    local_node: &mut LocalNode,
     namespace: &str,
     app: &str,
     draw: &mut impl FnMut(usize) -> usize,
@@ -279,13 +282,13 @@ fn replace_local_pod(
     let host = 2 + draw(5);
     let mut new_pod = pod(namespace, app, &format!("10.42.0.{host}"));
     new_pod.second_ip = format!("fd42::{host}").parse().ok();
-    machine.pods.retain(|_, (ips, _)| ips[0] != new_pod.ip);
+    local_node.pods.retain(|_, (ips, _)| ips[0] != new_pod.ip);
     let knows_labels = draw(6) > 0;
     let is_replaced = draw(4) > 0;
     if is_replaced {
         let uid = format!("{host}{namespace}");
         let labelled_pod = knows_labels.then(|| new_pod.clone());
-        machine
+        local_node
             .pods
             .insert(uid, (new_pod.ips().collect(), labelled_pod));
     }
@@ -294,7 +297,7 @@ fn replace_local_pod(
 /// Makes one random change to a policy, a namespace or a pod.
 fn make_random_change(
     objects: &mut ClusterObjects,
-    machine: &mut LocalNode,
+    local_node: &mut LocalNode,
     draw: &mut impl FnMut(usize) -> usize,
 ) {
     let namespace = ["a", "b", "c", "a-b", "kube-system"][draw(5)];
@@ -323,7 +326,7 @@ fn make_random_change(
         5 | 6 => {
             objects.pods.remove(&key);
         }
-        7..10 => replace_local_pod(machine, namespace, app, draw),
+        7..10 => replace_local_pod(local_node, namespace, app, draw),
         // Write a pod's API object. Some IPs are used twice, and some are in this node's range.
         _ => {
             let mut new_pod = pod(namespace, app, &format!("10.42.{}.{}", draw(3), draw(4)));
@@ -339,21 +342,21 @@ fn make_random_change(
 fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
     let mut random = StdRng::seed_from_u64(1);
     let mut draw = |below: usize| random.random_range(0..below);
-    let (mut objects, mut machine) = cluster(json!({}));
-    machine.ranges = "10.42.0.0/24,fd42::/64".parse().unwrap();
-    let (mut state, script) = State::new(&objects, &machine);
+    let (mut objects, mut local_node) = cluster(json!({}));
+    local_node.ranges = "10.42.0.0/24,fd42::/64".parse().unwrap();
+    let (mut state, script) = State::new(&objects, &local_node);
     apply(script);
     for step in 0..steps {
         for _ in 0..=draw(8) {
-            make_random_change(&mut objects, &mut machine, &mut draw);
+            make_random_change(&mut objects, &mut local_node, &mut draw);
         }
-        apply(state.advance(&objects, &machine));
+        apply(state.advance(&objects, &local_node));
         // At times, and at the end, let all stale namespaces catch up, and then compare.
         if draw(3) == 0 || step + 1 == steps {
             while !state.stale.is_empty() {
-                apply(state.advance(&objects, &machine));
+                apply(state.advance(&objects, &local_node));
             }
-            let expected = compile(&objects, &machine);
+            let expected = compile(&objects, &local_node);
             assert_eq!(
                 (&state.filters, &state.bridge),
                 (&expected.filters, &expected.bridge),
@@ -362,7 +365,7 @@ fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
         }
     }
     // The last script replaces all tables with a full compilation.
-    let (_, replacement) = State::new(&objects, &machine);
+    let (_, replacement) = State::new(&objects, &local_node);
     apply(replacement);
 }
 
@@ -410,8 +413,8 @@ fn the_network_policy_budget_is_reevaluated_when_pods_are_added_or_removed() {
     // These rules use up nearly the whole budget, so the size of one set decides whether it fits.
     let mut rules = vec![json!({}); 4994];
     rules.push(json!({"from": [{"podSelector": {}}]}));
-    let (mut objects, machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
-    let mut state = compile(&objects, &machine);
+    let (mut objects, local_node) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
+    let mut state = compile(&objects, &local_node);
     // Each step sets the number of additional pods in that set: it fits, outgrows the budget, and
     // fits again.
     for (count, is_over) in [(20, false), (100, true), (20, false)] {
@@ -425,8 +428,8 @@ fn the_network_policy_budget_is_reevaluated_when_pods_are_added_or_removed() {
             }
         }
         state.retry_over_budget();
-        state.advance(&objects, &machine);
-        assert_eq!(state.filters, compile(&objects, &machine).filters);
+        state.advance(&objects, &local_node);
+        assert_eq!(state.filters, compile(&objects, &local_node).filters);
         assert_eq!(!state.over_budget().is_empty(), is_over, "{count} pods");
     }
 }
@@ -434,7 +437,7 @@ fn the_network_policy_budget_is_reevaluated_when_pods_are_added_or_removed() {
 #[test]
 fn no_change_visits_the_pods_of_unrelated_namespaces() {
     let visited = [10, 5000].map(|count| {
-        let (mut objects, machine) = cluster(
+        let (mut objects, local_node) = cluster(
             json!({"policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}),
         );
         let unrelated = Arc::new(pod("b", "web", "10.42.3.3"));
@@ -443,17 +446,17 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
             .extend((0..count).map(|number| (format!("b/{number}"), unrelated.clone())));
         // The compiler counts the pods that it examines. `take` reads and resets that counter.
         PODS_VISITED.take();
-        let mut state = compile(&objects, &machine);
+        let mut state = compile(&objects, &local_node);
         let to_compile = PODS_VISITED.take();
         objects
             .pods
             .insert("a/new".into(), Arc::new(pod("a", "web", "10.42.2.2")));
         objects.pods.remove("b/1");
-        let script = state.advance(&objects, &machine);
+        let script = state.advance(&objects, &local_node);
         assert!(script.starts_with("add element") && script.ends_with(" { 10.42.2.2 }\n"));
         (to_compile, PODS_VISITED.take())
     });
-    // The full compilation and the change each visit two pods, however many pods `b` has.
+    // The full compilation and the change each visit as many pods with 10 pods in `b` as with 5000.
     assert_eq!(visited, [(2, 2); 2]);
 }
 
@@ -462,27 +465,28 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
 fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_changes() {
     // The new pods are in namespace `b`, and the policies of `a` change.
     for policies_in_b in [0, 1] {
-        let (mut objects, mut machine) =
+        let (mut objects, mut local_node) =
             cluster(json!({"policyTypes": ["Ingress"], "ingress": [{}]}));
         let policy = objects.policies["a/p"].clone();
         if policies_in_b == 1 {
             objects.policies.insert("b/p".to_owned(), policy.clone());
         }
-        let mut state = compile(&objects, &machine);
+        let mut state = compile(&objects, &local_node);
         objects
             .policies
             .extend((0..100).map(|number| (format!("a/{number}"), policy.clone())));
-        add_local(&mut machine, "new", pod("b", "web", "10.42.0.4"));
+        add_local(&mut local_node, "new", pod("b", "web", "10.42.0.4"));
         POLICIES_VISITED.take();
-        state.advance(&objects, &machine);
+        state.advance(&objects, &local_node);
         // Only the policies of `b` were compiled, and the 101 policies of `a` still wait.
         assert_eq!(POLICIES_VISITED.take(), policies_in_b);
         assert_eq!(state.stale, ["a"]);
 
         // Namespace `a` is compiled next, although `b` has another new pod. If `b` has a policy,
-        // that pod gets no traffic meanwhile.
-        add_local(&mut machine, "next", pod("b", "web", "10.42.0.5"));
-        state.advance(&objects, &machine);
+        // that pod is isolated and accepts nothing (an empty list) until `b` is compiled. Without a
+        // policy, `b` does not have to wait, and the pod is not isolated (`None`).
+        add_local(&mut local_node, "next", pod("b", "web", "10.42.0.5"));
+        state.advance(&objects, &local_node);
         assert_eq!(POLICIES_VISITED.take(), 101);
         assert_eq!(
             allowed(&state, "10.42.0.5/ingress"),

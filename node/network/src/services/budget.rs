@@ -37,13 +37,15 @@ const MAX_ENDPOINTS: usize = 1000;
 const MAX_ELEMENTS: usize = 100_000;
 
 /// Returns the most endpoints per port, for a Service with these numbers of ports and addresses.
-/// A node port counts as one more address. For example, 10 ports on 19 addresses share the 100,000
-/// elements among 200 lists, so each port gets 500 endpoints.
+/// Each pair of a port and an address has its own list of endpoints, and the node port counts as
+/// one more address. For example, 10 ports on 19 addresses have 10 * 20 lists. These share the
+/// 100,000 elements, so each list gets 500 endpoints.
 pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
 
 /// Returns the limit on the endpoints per port, if the Service has more ready endpoints than that.
+/// `inputs` holds the Service and its EndpointSlices, and `machine` describes this node.
 pub(super) fn exceeded_limit(
     inputs: &Inputs,
     machine: &NodeProperties,
@@ -92,8 +94,9 @@ pub(super) fn cost(inputs: &Inputs, machine: &NodeProperties, family: Family) ->
     elements_cost + chains_cost(counts, has_external, is_sticky) + source_ranges_cost(service)
 }
 
-/// An upper bound on how many different numbers of endpoints the ports have. It is 1 if every slice
-/// lists all ports.
+/// Returns an upper bound on how many different endpoint counts the Service's ports have. For
+/// example, ports with 3, 3 and 5 endpoints have two. If every EndpointSlice lists all ports, there
+/// is only one. Otherwise each port may have its own count, from 0 to `endpoints`.
 fn distinct_endpoint_counts(
     inputs: &Inputs,
     family: Family,
@@ -112,8 +115,9 @@ fn distinct_endpoint_counts(
     }
 }
 
-/// Ports that have the same number of endpoints share their chains. Each further number needs its
-/// own chains, and a map.
+/// Returns the cost of a Service's chains. Ports with equally many endpoints share their chains, so
+/// the chains are needed once for each of the `endpoint_counts` different counts. Each count after
+/// the first also needs a map, which costs as much as a set.
 fn chains_cost(endpoint_counts: usize, has_external: bool, is_sticky: bool) -> usize {
     let mut cost_per_count = 0;
     if has_external {

@@ -108,6 +108,7 @@ impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
             );
             (name, Some(object))
         });
+        // Every cached name starts as a removal, which an object of the same name overwrites.
         self.0
             .keys()
             .map(|name| (name.clone(), None))

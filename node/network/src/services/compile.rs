@@ -87,6 +87,7 @@ pub(super) fn compile(
         return rules;
     };
     for (&ip, &role) in &addresses {
+        // `rules.shared` has the nftables objects that several Services may need at once.
         if role == Role::Cluster {
             rules.shared.insert(Shared::ClusterIp(ip));
         }
@@ -152,7 +153,8 @@ pub(super) fn compile(
                 Role::Cluster => builder.add_internal(to),
                 Role::External | Role::NodePort => builder.add_external(to, None),
                 // The Ingress proxy's ports get no DNAT rule, so that connections reach the proxy
-                // directly. "Unlisted" is an address of this machine that its Node does not list.
+                // directly. `UnlistedBalancer` is a load balancer on an address of this machine
+                // that the Node object does not list.
                 Role::Balancer | Role::UnlistedBalancer if ingress_proxy_ports.contains(&port) => {}
                 // Only a load balancer's addresses are subject to the source ranges.
                 Role::Balancer | Role::UnlistedBalancer => {
@@ -171,7 +173,8 @@ pub(super) fn compile(
     rules
 }
 
-/// A pod on this node may reach itself through the Service, which needs masquerading.
+/// Records the endpoints that may be pods on this node. Such a pod can reach itself through the
+/// Service (a hairpin), and those connections must be masqueraded.
 fn add_hairpins(rules: &mut RuleSet, endpoints: &[Endpoint], pods: IpNet) {
     for endpoint in endpoints {
         let ip = endpoint.address.ip();
@@ -230,8 +233,9 @@ impl Builder<'_> {
             seconds: seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS),
             picker,
         };
-        // Clients that are pinned to an avoided endpoint get a substitute, as far as the limit on
-        // endpoints leaves room.
+        // A client may be pinned to an endpoint whose node is unreachable (`avoided`). That
+        // endpoint stays in the affinity map and leads to a substitute, so that the client returns
+        // to it later. Such entries count against `max_endpoints`, so only `spare` of them fit.
         let spare = if local { 0 } else { self.max_endpoints - count };
         let avoided = &self.avoided[..spare.min(self.avoided.len())];
         Some(sticky.add(self.rules, key, &chosen, avoided))
@@ -290,9 +294,9 @@ impl Builder<'_> {
         let for_external_clients = match any_endpoint {
             Some(any_endpoint) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
                 // The policy `Local` restricts only external clients: pods and the node itself
-                // reach every endpoint. A pod of another node that arrives through WireGuard counts
-                // as external, because an endpoint on a third node would reply to that pod
-                // directly, and the DNAT would not be reversed.
+                // reach every endpoint. The exception is a pod of another node whose packets arrive
+                // through WireGuard. An endpoint on a third node would reply to that pod directly,
+                // so this node could not reverse the DNAT. Such a pod counts as external.
                 let (pods, link) = (pods.trunc(), caravel_wireguard::LINK);
                 body.push(format!(
                     "{ip} saddr {pods} iifname != {link} {any_endpoint}"

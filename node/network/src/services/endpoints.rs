@@ -24,6 +24,7 @@ use super::machine::NodeProperties;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Endpoint {
     pub address: SocketAddr,
+    /// Whether the endpoint's `nodeName` is this node.
     pub local: bool,
     /// Whether the endpoint lacks a `nodeName`. It may then be a pod on this node.
     pub has_no_node: bool,
@@ -125,16 +126,17 @@ fn destination_ip(
     family: Family,
 ) -> Option<IpAddr> {
     let listed_ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
-    // Even one address of another IP family would make nft refuse the rules of all Services.
+    // Skip an address of another IP family. Even one would make nft refuse all Services' rules.
     let listed_ip = family.find(Some(listed_ip))?;
     // Whether the built-in DNS server answers on this port of each node's bridge address.
     let is_dns_port = machine.serves_dns
         && family.has(machine.dns_ip)
         && [DNS_PORT, DNS_METRICS_PORT].contains(&port);
-    // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, that node's bridge
-    // address is used instead.
+    // A `hostNetwork` endpoint is listed with its node's IP. If that IP is not routed through the
+    // WireGuard tunnel, the traffic goes to that node's bridge address instead.
     if let Some(bridge_address) = machine.bridge_address(endpoint) {
-        // On a DNS port, the traffic would reach that node's DNS server and not the endpoint.
+        // On a DNS port of the bridge address, the built-in DNS server would answer in place of the
+        // endpoint, so the endpoint is skipped.
         return if is_dns_port {
             None
         } else {
@@ -158,7 +160,8 @@ pub(crate) fn choose<'a>(
     only_local: bool,
     distribution: Option<&str>,
 ) -> Vec<&'a Endpoint> {
-    // Tuples compare field by field, and all endpoints with the highest rank are kept.
+    // Rank by readiness, then by being on this node (only for `PreferSameNode`), and then by being
+    // in this zone (for any distribution). All endpoints with the highest rank are kept.
     let rank = |endpoint: &Endpoint| {
         let distribution = distribution.filter(|_| endpoint.ready);
         (

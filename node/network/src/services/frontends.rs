@@ -55,7 +55,7 @@ pub(super) fn addresses(
     let mut candidates = Vec::from_iter(listed.into_iter().map(|ip| (ip, Role::Balancer)));
     candidates.extend(external_ips.map(|ip| (ip, Role::External)));
     candidates.retain(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
-    // An unlisted address that the Service already has keeps its earlier role.
+    // Do not add an unlisted address that is already a candidate, so that its role is not replaced.
     unlisted.retain(|ip| candidates.iter().all(|(other, _)| other != ip));
     candidates.extend(unlisted.into_iter().map(|ip| (ip, Role::UnlistedBalancer)));
     let max_addresses = MAX_DESTINATIONS / Port::of_service(service).count().max(1);
@@ -63,8 +63,8 @@ pub(super) fn addresses(
         .into_iter()
         .filter(|(ip, role)| family.has(*ip) && !reserved::is_reserved_address(*ip, *role, machine))
         .take(max_addresses);
-    // If an address occurs twice, the later role wins. So an address that is both a load balancer's
-    // and an external IP counts as external, and is not subject to source ranges.
+    // The map keeps the last role of a repeated address. So a listed load balancer address that is
+    // also an external IP counts as external, and `loadBalancerSourceRanges` does not apply to it.
     usable.chain([(cluster_ip, Role::Cluster)]).collect()
 }
 
@@ -85,7 +85,8 @@ fn balancer_addresses(service: &Service, machine: &NodeProperties) -> BalancerAd
         };
     }
     // Only a node itself knows which of its ports are free, so each node makes rules only for its
-    // own addresses.
+    // own addresses. It does so only if the Service's status lists this node, and every port of the
+    // Service is both granted by the control plane and free on this node.
     let is_in_status = machine.addresses.iter().any(|ip| status_ips.contains(ip));
     let mut granted = balancer::exclusive_ports(service);
     granted.extend(ingress_proxy_ports(service));
@@ -144,8 +145,9 @@ fn unlisted_addresses(service: &Service, machine: &NodeProperties) -> Vec<IpAddr
     {
         return Vec::new();
     }
-    // Loopback has two more conditions. Serving on it needs the IPv4 address of the pod bridge, and
-    // the port of the node's load balancer for the API is reserved on it.
+    // A loopback address has two more conditions. The pod bridge must have an IPv4 address
+    // (`gateway`), which the rules put in place of 127.0.0.1 to route a packet. And the Service
+    // must not use the port on which the node's local proxy for the API servers listens (`api`).
     let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
         let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
         !is_public(ip)

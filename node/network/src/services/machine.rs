@@ -20,7 +20,8 @@ pub struct NodeProperties {
     /// The node's internal and external IPs. A load balancer that has no address from a pool is
     /// served on these.
     pub addresses: Vec<IpAddr>,
-    /// The ports in use on `addresses`. No load balancer is served on these ports.
+    /// The ports that a load balancer or the Ingress proxy wants, but that are already in use on
+    /// `addresses`. No load balancer is served on these ports.
     pub ports_in_use: BTreeSet<Port>,
     /// The node's addresses that its Node object does not list, including 127.0.0.1, each with its
     /// ports in use. The load balancers that are served on `addresses` are served on these too.
@@ -33,9 +34,9 @@ pub struct NodeProperties {
     pub api_ports: BTreeSet<Port>,
     /// The addresses and ports that a Service's external IPs and load balancer must avoid.
     pub occupied: Occupied,
-    /// Maps each node IP that is not routed through WireGuard to the address of that node's pod
-    /// bridge. Traffic for an endpoint at such an IP is sent to the bridge address instead. The map
-    /// is empty without WireGuard.
+    /// With WireGuard, some node IPs are not routed through the tunnel. For each node by name, this
+    /// maps such an IP to the address of that node's pod bridge. Traffic for an endpoint at the IP
+    /// is sent to the bridge address instead. The map is empty without WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,
@@ -69,7 +70,8 @@ pub struct NodeProperties {
 pub struct Occupied {
     /// The addresses of all Nodes and API servers.
     pub machines: Arc<BTreeSet<IpAddr>>,
-    /// The ports on this node's addresses that a program or a host port uses.
+    /// The ports on this node's addresses that a program or a host port uses. These restrict
+    /// external IPs, whereas `NodeProperties::ports_in_use` restricts load balancers.
     pub ports: BTreeSet<(IpAddr, Port)>,
     /// The ports on this node's addresses that the Ingress proxy uses.
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,

@@ -55,6 +55,7 @@ pub(super) struct Table {
     users: BTreeMap<Shared, usize>,
     /// The cost of each Service, and which Services are refused.
     ledger: Ledger,
+    /// Whether `advance` has been called. Until then, no Service has rules.
     has_advanced: bool,
     /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
@@ -100,24 +101,24 @@ impl Table {
         machine: &NodeProperties,
         host_ports: &[HostPort],
     ) -> (RuleSet, RuleSet) {
-        let was_empty = !self.has_advanced;
+        let is_first_advance = !self.has_advanced;
         self.has_advanced = true;
         let no_inputs = Inputs::default();
         // Step 1.
         let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
-        if was_empty || self.machine != *machine {
-            keys.extend(self.affected_services(catalog, machine, was_empty));
+        if is_first_advance || self.machine != *machine {
+            keys.extend(self.affected_services(catalog, machine, is_first_advance));
         }
         // Returns a Service's current inputs, which are empty if it was deleted.
         let in_catalog = |key: &Key| catalog.all.get(key).unwrap_or(&no_inputs);
         let mut ledger = std::mem::take(&mut self.ledger);
         // The Services that have just become refused, or have stopped being refused.
-        let flipped = ledger.update(
+        let refusal_changed = ledger.update(
             keys.iter().map(|key| (key, in_catalog(key))),
             machine,
             self.family,
         );
-        keys.extend(flipped.iter().cloned());
+        keys.extend(refusal_changed.iter().cloned());
         // The inputs of a Service's new and old rules. A refused Service counts as absent.
         let new_inputs = |key: &Key| {
             if ledger.is_refused(key) {
@@ -127,9 +128,10 @@ impl Table {
             }
         };
         let old_inputs = |key: &Key| {
-            // The ledger is already updated, so a flipped Service had the opposite state.
-            let was_refused = ledger.is_refused(key) != flipped.contains(key);
-            if was_empty || was_refused {
+            // The ledger already has the new state. If that has just changed, the old state is its
+            // opposite.
+            let was_refused = ledger.is_refused(key) != refusal_changed.contains(key);
+            if is_first_advance || was_refused {
                 &no_inputs
             } else {
                 catalog.before.get(key).unwrap_or_else(|| in_catalog(key))
@@ -144,14 +146,18 @@ impl Table {
             added_claims.extend(claims);
             let problem = self.too_many_endpoints(old_inputs(key), new_inputs(key), machine);
             self.problems.extend(problem);
-            // `message` is `None` if the Service has neither problem. A problem stays in `declined`
-            // while it lasts, but goes to `problems` only when it is new.
+            // `message` is `None` unless the Service is refused or names a reserved port. Such a
+            // problem stays in `declined` while it lasts, but goes to `problems` only when new.
             let (reason, message, is_new) = if ledger.is_refused(key) {
                 let message = format!(
                     "The Services of this namespace are too large for node {}: this one gets no traffic there",
                     machine.node
                 );
-                ("ServiceTooLarge", Some(message), flipped.contains(key))
+                (
+                    "ServiceTooLarge",
+                    Some(message),
+                    refusal_changed.contains(key),
+                )
             } else {
                 let is_new = conflict != old_conflict;
                 ("PortInUse", conflict, is_new)
@@ -252,20 +258,21 @@ impl Table {
         &self,
         catalog: &Catalog,
         machine: &NodeProperties,
-        was_empty: bool,
+        is_first_advance: bool,
     ) -> Vec<Key> {
         let old = &self.machine;
         // Three fields affect only some Services. `occupied` affects the Services that have
         // addresses besides their cluster IPs. `bridge_addresses` and `unreachable_nodes` affect
         // the Services that have an endpoint on one of the changed nodes. Any other field affects
-        // all Services.
+        // all Services. To detect a change in those others, compare `old` with a copy of `machine`
+        // in which the three fields have their old values.
         let with_old_selective_fields = NodeProperties {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
             unreachable_nodes: old.unreachable_nodes.clone(),
             ..machine.clone()
         };
-        let affects_all = was_empty || *old != with_old_selective_fields;
+        let affects_all = is_first_advance || *old != with_old_selective_fields;
         let paths_changed = old.bridge_addresses != machine.bridge_addresses
             || old.unreachable_nodes != machine.unreachable_nodes;
         let has_rerouted_endpoint = |inputs: &Inputs| {
@@ -313,7 +320,8 @@ impl Table {
                         service: key.clone(),
                     });
                 }
-                // The port is reserved. The unspecified address stands for a node port.
+                // The port is reserved for `user`, so the Service gets no claim. That is reported
+                // only for a node port (the unspecified address) or an address of this machine.
                 Some(user)
                     if conflict.is_none() && (ip.is_unspecified() || machine.has_address(ip)) =>
                 {

@@ -25,6 +25,7 @@ pub(super) fn machine() -> NodeProperties {
         bridge_addresses: Arc::default(),
         unreachable_nodes: Arc::default(),
         addresses: vec!["192.0.2.1".parse().unwrap()],
+        // Load balancers may not use `ports_in_use`, and external IPs may not use `occupied.ports`.
         ports_in_use: [Port::tcp(81)].into(),
         reserved_ports: [Port::tcp(10250)].into(),
         api_ports: [Port::tcp(6443)].into(),
@@ -38,7 +39,7 @@ pub(super) fn machine() -> NodeProperties {
             node_ports: [Port::tcp(31000)].into(),
             ..Default::default()
         },
-        // The addresses that the Node does not list, each with a port that is in use.
+        // The machine's addresses that its Node object does not list, each with a port in use.
         other_addresses: [
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
@@ -162,9 +163,9 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
 #[test]
 fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
     // With WireGuard, an endpoint at a node's IP may have to be reached at that node's bridge
-    // address. The endpoint is on node `two`. Columns: the node whose IP is mapped to a bridge
-    // address, the endpoint's port, and the expected endpoint. An endpoint on port 53 is dropped,
-    // because cluster DNS answers on that port of the bridge address.
+    // address. Columns: the node that maps 192.0.2.2 to its bridge address 10.42.2.1, the
+    // endpoint's port, and the expected endpoint. The endpoint is on node `two`, so the mapping of
+    // `three` does not apply. Port 53 is dropped, because cluster DNS has that port of the bridge.
     for (node, port, expected) in [
         ("two", 8080, "10.42.2.1 . 8080"),
         ("three", 8080, "192.0.2.2 . 8080"),
@@ -257,6 +258,12 @@ fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
 }
 
 /// Returns the test cases: a label, the Services and slices, and the expected output of `text`.
+///
+/// - `port/…` is the chain of a node port, and `ext/…` that of an external address. `fw/…` first
+///   checks the client against the allowed ranges in `sources/…`.
+/// - With session affinity, `draw` picks an endpoint's IP for a new client, and `sticky` translates
+///   the remembered IP to an endpoint. `10800s` is the default time for which it is remembered.
+/// - Names with `-port` are for node ports, and those with `-local` have only local endpoints.
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     let plain = || service("a", json!({}));
@@ -570,6 +577,7 @@ fn ports_that_a_gateway_shares_with_the_ingress_proxy_get_no_dnat() {
         json!({"clusterIP": "10.43.0.6", "externalIPs": ["192.0.2.1"]}),
     );
     let rules = text(&[gateway, rival], &[]);
+    // Ports 80 and 443 must reach the Ingress proxy, so neither Service may redirect them.
     let is_translated = [80, 443, 8443].map(|port| rules.contains(&format!("192.0.2.1 . {port} ")));
     assert_eq!(is_translated, [false, false, true], "{rules}");
 }

@@ -215,6 +215,7 @@ fn advice(needs: &Needs, chains: &[Chain]) -> String {
             commands.push(command);
         }
     }
+    // Rules that `nft` or `iptables` add are lost at a reboot, unlike those of ufw and firewalld.
     let is_transient = |command: &String| command.starts_with("nft") || command.starts_with("ip");
     let persist_hint = if commands.iter().any(is_transient) {
         ", and add the same to the firewall's configuration"

@@ -36,8 +36,9 @@ pub struct IptablesError {
     source: io::Error,
 }
 
-/// Adds the accept rules, and returns the resulting output of `iptables -S`. A caller can compare
-/// successive results to notice changes. Does nothing on a machine without iptables.
+/// Adds the accept rules for the pod ranges, the DNS address and the API port in `needs`. Returns
+/// the resulting output of `iptables -S`, so that a caller can compare successive results to notice
+/// changes. Does nothing on a machine without iptables.
 pub fn allow(needs: &Needs) -> Result<String, IptablesError> {
     let mut listings = String::new();
     let mut failure = None;
@@ -161,8 +162,8 @@ fn input_matches(needs: &Needs, pods: IpNet) -> Vec<String> {
             Family::V6 => "ipv6-icmp",
         };
         matches.push(format!("-s {pods} -d {pods} -p {icmp}"));
-        // Caravel's nftables table answers a TCP probe with a reset before it reaches this chain.
-        // So only the resets from other nodes need a rule.
+        // An incoming TCP probe never reaches this chain, because Caravel's nftables table answers
+        // it with a reset first. Only the resets that answer this node's own probes need a rule.
         matches.push(format!(
             "-s {pods} -d {pods} -p tcp -m tcp --sport {PROBE_PORT} --tcp-flags RST RST"
         ));
@@ -227,12 +228,13 @@ fn plan(listing: &str, wanted: &AcceptRules) -> Vec<String> {
 /// Returns the commands that move the jump from `hook` to `chain` to its place, if it is not there.
 fn jump_placement(listing: &str, hook: &str, chain: &str) -> Vec<String> {
     let jump = format!("-j {chain}");
-    let found = rules(listing, hook);
-    let mut wanted = found.clone();
+    let current = rules(listing, hook);
+    // The wanted order is the other programs' rules, with the jump before their first catch-all.
+    let mut wanted = current.clone();
     wanted.retain(|rule| !is_ours(rule));
     let catch_all = wanted.iter().position(|rule| ends_chain(listing, rule));
     wanted.insert(catch_all.unwrap_or(wanted.len()), &jump);
-    if wanted == found {
+    if wanted == current {
         return Vec::new();
     }
     let mut commands = deletions(listing, hook);
@@ -269,7 +271,8 @@ fn ends_chain(listing: &str, rule: &str) -> bool {
     target == "RETURN" || target.contains("-after-logging-") || drops(listing, target, MAX_DEPTH)
 }
 
-/// Whether `target` drops every packet that it does not accept, following up to `depth` jumps.
+/// Whether `target` drops every packet that it does not accept, following up to `depth` jumps. A
+/// chain does so if it reaches an unconditional drop, and its earlier rules only accept or log.
 fn drops(listing: &str, target: &str, depth: usize) -> bool {
     if matches!(target, "DROP" | "REJECT") {
         return true;
@@ -385,6 +388,7 @@ mod tests {
     #[test]
     fn probes_are_accepted_only_in_the_primary_ip_family() {
         let needs = needs();
+        // The primary family, IPv4, has one rule for ICMP and one for TCP resets.
         let probe_rule_count = |pods: IpNet| {
             let mut input = accept_rules(&needs, pods).input;
             input.retain(|rule| rule.starts_with(&format!("-s {pods} -d {pods} ")));

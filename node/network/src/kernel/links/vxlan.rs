@@ -98,6 +98,8 @@ impl Links {
             };
             [fdb_entry, neighbour_entry]
         };
+        // Start with all wanted entries. The first loop crosses off those that the kernel has, and
+        // deletes unwanted ones. The second loop adds the entries that are still missing.
         let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
         let (neighbours, mut refused) = (self.handle.neighbour(), Vec::new());
         // The family `Unspec` lists the neighbour entries, and `Bridge` the FDB entries.

@@ -107,19 +107,22 @@ struct Peer {
     unanswered: u32,
     /// The first round in which a hint about this peer is accepted or sent again.
     next_hint_round: u64,
-    /// How much of its allowance for sending hints this peer has used or let expire.
+    /// The counter for the rate limit on this peer's hints: see `try_spend_hint_allowance`.
     spent_hint_allowance: u64,
 }
 
 impl Peer {
-    /// Counts a hint from this peer, and returns false if it exceeds the rate limit. The peer's
-    /// allowance grows in every round, and may be overdrawn by `MAX_HINT_BURST`.
+    /// Counts a hint from this peer, and returns false if it exceeds the rate limit. The
+    /// `allowance` rises by `HINTS_PER_SENDER` in each round, and the peer's counter rises by one
+    /// with each hint. A hint is refused while the counter is `MAX_HINT_BURST` ahead of the
+    /// allowance.
     fn try_spend_hint_allowance(&mut self, current_round: u64) -> bool {
         let allowance = current_round * HINTS_PER_SENDER;
         if self.spent_hint_allowance >= allowance + MAX_HINT_BURST as u64 {
             return false;
         }
-        // Unused allowance expires, so that a quiet peer cannot save up for a larger burst.
+        // A counter that has fallen behind is first raised to the allowance. Otherwise a peer that
+        // was quiet for long could send a burst of more than `MAX_HINT_BURST`.
         self.spent_hint_allowance = self.spent_hint_allowance.max(allowance) + 1;
         true
     }
@@ -262,8 +265,9 @@ impl Detector {
             not_probed.insert(self.current_round);
             peer.unanswered = HINT_WEIGHT;
         }
-        // False hints can use up the budget. The neighbours then still get a hint if this node's
-        // own probes of `suspect` go unanswered.
+        // A flood of false hints can use up the budget, so that a true hint is not forwarded. The
+        // neighbours still learn of the failure: this node now probes `suspect`, and sends a hint
+        // of its own, which needs no budget, if the probes go unanswered.
         if self.forwarding_budget == 0 {
             return Vec::new();
         }
@@ -290,7 +294,8 @@ impl Detector {
             let next_round = self.current_round + peer.rounds_until_next_probe();
             let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
             let with_tcp = peer.unanswered > 0 || peer.state == State::Unreachable;
-            // Assume that this probe goes unanswered. Otherwise `answered` corrects both values.
+            // Count this probe as unanswered in advance. If an answer comes, `answered` resets the
+            // count and reschedules the next probe.
             peer.unanswered = peer.unanswered.saturating_add(1);
             self.next_probe.insert(to, next_round);
             messages.push(Message::Probe { to, with_tcp });

@@ -48,11 +48,12 @@ const PROTOCOL_NUMBER: u16 = 1;
 const PROTOCOL_INFO: u16 = 4;
 const PROTOCOL_INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
-/// Each pair has the attribute type of an IPv4 address and that of the port. The attribute type of
-/// an IPv6 address is that of the IPv4 address plus two.
+/// The attribute types for each end of a tuple, as `(IPv4 address, port)`. For an IPv6 address, add
+/// two to the first number.
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
+/// The addresses of the packets in one direction of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Tuple {
     pub source: SocketAddr,
@@ -160,7 +161,8 @@ impl Netlink {
     }
 
     /// Calls `visit` with the address family and the attributes of each flow that is in the default
-    /// conntrack zone, or in the zone `udp::PARKING_ZONE`, which Caravel uses itself.
+    /// conntrack zone or in `udp::PARKING_ZONE`. The module `udp` keeps the flows to an unreachable
+    /// node in that zone until the node returns.
     fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
         let fd = self.0.as_raw_fd();
         let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
@@ -183,6 +185,7 @@ impl Netlink {
                 let flow = rest
                     .get(HEADER_BYTES..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
+                // A flow in the default zone has no `ZONE` attribute.
                 if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKING_ZONE) {
                     // The family is the first of the netfilter header's four bytes.
                     let family = rest[HEADER_BYTES - 4];
@@ -207,7 +210,7 @@ impl Netlink {
         let fd = self.0.as_raw_fd();
         let request = message(kind, flags | libc::NLM_F_ACK, family, attributes);
         send(fd, &request, MsgFlags::empty())?;
-        // The error number follows the netlink header.
+        // The 16 bytes of the netlink header are followed by the negated error number, or by 0.
         let mut response = [0; 20];
         recv(fd, &mut response, MsgFlags::empty())?;
         let [.., a, b, c, d] = response;

@@ -8,7 +8,8 @@
 //! - From the start, connections are sampled, and the connections that are still in their handshake
 //!   are redirected to another endpoint.
 //! - After 8 s, silent connections are reset.
-//! - If the node returns, the remaining connections are tested after 5 s and after 30 s.
+//! - If the node returns, its pods may have lost their connections. After 5 s and after 30 s, the
+//!   clients are made to send a segment, so that they find out.
 
 #[cfg(test)]
 mod flow_tests;
@@ -161,8 +162,11 @@ impl Outages {
         }
     }
 
-    /// Returns the work that is due, and records it as done. A redirect helps only once the rules
-    /// avoid the node, so it follows new rules, and waits for the next sample.
+    /// Returns the work that is due, and records it as done.
+    ///
+    /// A redirected SYN could pick the unreachable node again until the Service rules avoid that
+    /// node. So a redirect becomes pending only when the rules change, during the first
+    /// `REDIRECT_FOR` of an outage. A pending redirect is planned together with the next sample.
     fn take_due(
         &mut self,
         unreachable: &BTreeSet<String>,
@@ -229,7 +233,8 @@ mod tests {
         #[rustfmt::skip] // a table
         let steps = [
             (0, up, new_rules, &[][..], None),
-            // An outage of 7 s resets nothing. A second redirect waits for the next sample.
+            // An outage of 7 s resets nothing. The rules change twice in second 1, and the second
+            // change causes a redirect only with the next sample, in second 2.
             (1, down, new_rules, &[Redirect, Sample], Some(1)),
             (1, down, new_rules, &[], Some(1)),
             (2, down, same_rules, &[Redirect, Sample], Some(1)),

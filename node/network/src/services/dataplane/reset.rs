@@ -81,10 +81,10 @@ impl Connections {
         );
         let mut released = Released::default();
         for (&action, nodes) in &plan {
-            let lost = || LostPods::new(nodes, cluster.catalog, cluster.machine);
+            let lost_pods = || LostPods::new(nodes, cluster.catalog, cluster.machine);
             let result = match action {
-                Action::Redirect => redirect(&lost()),
-                Action::Sample => self.sample(&lost(), nodes).and_then(|sample| {
+                Action::Redirect => redirect(&lost_pods()),
+                Action::Sample => self.sample(&lost_pods(), nodes).and_then(|sample| {
                     let connections = to_reset(&sample, &plan, cluster);
                     released.alive = sample.alive;
                     released.has_changed_table = !connections.is_empty();
@@ -93,7 +93,7 @@ impl Connections {
                 // The resets need the sample, so the arm for `Action::Sample` has already performed
                 // them.
                 Action::Reset | Action::ResetAll => Ok(()),
-                Action::Verify => verify(&lost()),
+                Action::Verify => verify(&lost_pods()),
             };
             if let Err(error) = result {
                 tracing::warn!(%error, ?action, "connections to unreachable nodes may hang");
@@ -104,13 +104,13 @@ impl Connections {
     }
 
     /// Reads the packet counters of the connections with these nodes, without deleting any.
-    fn sample(&mut self, lost: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
+    fn sample(&mut self, lost_pods: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
         let mut sample = Sample {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
             ..Sample::default()
         };
         for_each_flow(|flow| {
-            self.traffic.visit(flow, lost, &mut sample);
+            self.traffic.visit(flow, lost_pods, &mut sample);
         })?;
         self.traffic.finish(nodes.keys().cloned(), &mut sample);
         Ok(sample)
@@ -127,8 +127,9 @@ fn to_reset(
         plan.get(&action)
             .is_some_and(|nodes| nodes.contains_key(node))
     };
-    // `Reset` applies to the connections whose lost end has long been silent. `ResetAll` is for a
-    // deleted Node, and applies to all connections without packets since the previous sample.
+    // `Reset` applies to the `silent` connections: no pod on their unreachable node has sent a
+    // packet for a while. `ResetAll` is for a deleted Node, and applies to the `idle` connections,
+    // which have merely had no packet since the previous sample.
     let mut due = Vec::new();
     for (action, flows) in [
         (Action::Reset, &sample.silent),
@@ -140,7 +141,7 @@ fn to_reset(
         return Vec::new();
     }
     // `Reset` spares a connection to a Service's last endpoint, because its client has nowhere else
-    // to connect.
+    // to connect. The source of a flow's replies is the endpoint that serves the connection.
     let servers = due.iter().map(|(flow, _)| flow.reply.source.ip()).collect();
     let last_endpoints = LastEndpoints::new(
         &servers,
@@ -156,9 +157,9 @@ fn to_reset(
 }
 
 /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new endpoint.
-fn redirect(lost: &LostPods) -> io::Result<()> {
+fn redirect(lost_pods: &LostPods) -> io::Result<()> {
     conntrack::delete_tcp_flows_if(|flow| {
-        flow.state == TcpState::Connecting && lost.end(flow).is_some()
+        flow.state == TcpState::Connecting && lost_pods.end(flow).is_some()
     })
 }
 
@@ -182,11 +183,11 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
 
 /// Checks the connections with a node that is reachable again, by making each survivor send an ACK.
 /// A pod that no longer knows the connection replies with a reset.
-fn verify(lost: &LostPods) -> io::Result<()> {
+fn verify(lost_pods: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
     for_each_flow(|flow| {
         if flow.state == TcpState::Open
-            && let Some(end) = lost.end(flow)
+            && let Some(end) = lost_pods.end(flow)
         {
             survivors.push(end.survivor(flow));
         }
@@ -207,8 +208,9 @@ fn rejection(survivors: &[Tuple]) -> RuleDiff {
     let destinations = BTreeSet::from_iter(survivors.iter().map(|tuple| tuple.destination.ip()));
     let mut script = String::new();
     for ip in destinations {
-        // Adding an element again does not renew its timeout, so it is deleted in between. The
-        // first `add` keeps that deletion from failing.
+        // The set's elements expire, and adding an existing element does not renew its timeout. So
+        // the element is deleted and added anew. Deleting a missing element would fail, which the
+        // first `add` prevents.
         for verb in ["add", "delete", "add"] {
             script += &format!(
                 "{verb} element {} caravel lost {{ {ip} }}\n",

@@ -11,9 +11,9 @@
 //! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
 //! ```
 //!
-//! Destinations share chains. Those with the same [`Picker`] (such as the same number of endpoints)
-//! share the `draw` chain. Those with the same [`Sticky`] (namespace, timeout and picker) share the
-//! chain that does the two lookups.
+//! Destinations share chains. Those with the same [`Picker`] share the `draw` chain. A picker is
+//! the number of endpoints, and whether the destination is a node port or has the policy `Local`.
+//! Those with the same [`Sticky`] (namespace, timeout and picker) share the chain of the lookups.
 
 use std::collections::BTreeSet;
 
@@ -73,7 +73,8 @@ fn client_key(family: Family) -> String {
 pub(crate) fn declare_clients(rules: &mut RuleSet, namespace: &str, family: Family) {
     let types = match family {
         Family::V4 => "type ipv4_addr . inet_proto . ipv4_addr . inet_service : ipv4_addr",
-        // Two 32-bit integers, for which nft has no type name.
+        // The key is the two hashes of `client_key`. nft has no type name for a 32-bit integer, so
+        // the type is given by an expression that has it. That expression is never evaluated.
         Family::V6 => "typeof numgen random mod 2 . numgen random mod 2 : ip6 daddr",
     };
     let declaration = format!("{types}; flags dynamic,timeout; size {MAX_CLIENTS};");
@@ -136,7 +137,8 @@ impl Sticky {
             format!("delete {affinity_map} {{ {key} : {ip} daddr }}"),
             // Write a random endpoint's IP into the packet.
             format!("jump {}", picker.name_for("draw")),
-            // These are two rules, so that the client is served even if the map is full.
+            // `remember` fails if the map is full, which would skip the rest of its rule. So
+            // `translate` is a separate rule, and the client is still served.
             remember,
             translate,
             "drop".to_owned(),
@@ -147,9 +149,9 @@ impl Sticky {
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
     /// `endpoints` must not be empty.
     ///
-    /// `avoided` are the endpoints on unreachable nodes. Each keeps its element of `sticky`, which
-    /// points to a substitute. The affinity map still has the original IP for their clients, so
-    /// those return to the original endpoint once its node is reachable.
+    /// `avoided` are the endpoints on unreachable nodes. If one were removed from `sticky`, its
+    /// clients would be moved to another endpoint for good. So its IP stays in `sticky`, and maps
+    /// to a substitute. Its clients then return to it once its node is reachable.
     pub fn add(
         self,
         rules: &mut RuleSet,

@@ -83,6 +83,7 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
 fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
     // The addresses and ports of the test node, `machine()`.
     const THIS_NODE: &str = "192.0.2.1";
+    // The machine has this address too, but its Node object does not list it.
     const THIS_NODE_UNLISTED: &str = "198.51.100.1";
     const OTHER_NODE: &str = "192.0.2.2";
     const NO_NODE: &str = "203.0.113.1";
@@ -109,7 +110,7 @@ fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
         (THIS_NODE, API_PORT, DENIED, DENIED, REPORTED),
         (THIS_NODE, PORT_IN_USE, DENIED, SERVED, REPORTED),
         (THIS_NODE, NODE_PORT, DENIED, DENIED, REPORTED),
-        // An external IP at another node's address is left to that node.
+        // Only the node that has an address serves it as an external IP, or reports a conflict.
         (OTHER_NODE, FREE_PORT, DENIED, SERVED, SILENT),
         (OTHER_NODE, RESERVED_PORT, DENIED, DENIED, SILENT),
         // The API's port is denied to every external IP.
@@ -197,7 +198,8 @@ fn an_external_ip_conflict_is_won_by_the_earliest_claim() {
     machine.occupied.ingress_ports = [(node_ip, caravel_net::Port::tcp(80))].into();
     machine.occupied.pool_addresses = [([203, 0, 113, 9].into(), NEWER.namespace.into())].into();
     let node_ip = node_ip.to_string();
-    // `OLDER` always exists, with the annotation `claim_times`.
+    // `OLDER` always exists, with the annotation `claim_times`, whose values are Unix times. The
+    // Service `rival` competes with it. If `winner` is `None`, no Service gets the traffic.
     for (ip, claim_times, rival, winner) in [
         // The Ingress proxy wants this port too, and wins only if the annotation says it was first.
         (node_ip.as_str(), "", None, Some(OLDER)),
@@ -284,7 +286,8 @@ fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied(
 #[test]
 fn a_small_service_change_is_synced_ahead_of_queued_large_changes() {
     let mut proxy = proxy_with(&[]);
-    // Each of these changes is large. The namespaces take turns, so the order is 1, 3, 2.
+    // Each of these changes costs about 16,000 units, and so is large. The namespaces take turns,
+    // so the IDs get their rules in the order 1 (in `a`), 3 (in `b`) and 2 (in `a` again).
     for (key, id) in [("a/z", 1), ("a/y", 2), ("b/x", 3)] {
         put_service(&mut proxy, key, service_with_ranges(id, 2000));
     }
@@ -292,6 +295,7 @@ fn a_small_service_change_is_synced_ahead_of_queued_large_changes() {
     // IDs of the Services that have rules afterwards.
     for (small, expected) in [
         (None, vec![1]),
+        // This sync applies only the small change, and the large ones wait.
         (Some(9), vec![1, 9]),
         (None, vec![1, 3, 9]),
         (None, vec![1, 2, 3, 9]),

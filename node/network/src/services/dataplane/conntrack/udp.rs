@@ -57,7 +57,9 @@ enum Zone {
 
 struct Flow {
     family: u8,
+    /// The addresses of a request before NAT: from the client to the Service.
     original: Tuple,
+    /// The addresses of a reply as the endpoint sends it.
     reply: Tuple,
     status: u32,
     zone: Zone,
@@ -78,8 +80,8 @@ pub(in crate::services) fn reconcile(routes: &UdpRoutes) -> io::Result<()> {
     changes.sort_by_key(|(change, _)| *change);
     let mut result = Ok(());
     for (change, flow) in changes {
-        // To park or restore a flow, copy it to the other zone. The original is deleted in every
-        // case.
+        // To park or restore a flow, copy it to the other zone. All three changes then delete the
+        // flow from the zone in which it was found, even if the copy has failed.
         let copied = match change {
             Change::Delete => Ok(()),
             Change::Park => flow.park(&netlink),
@@ -107,7 +109,9 @@ impl Flow {
         })
     }
 
-    /// Decides what to do with the flow. `None` leaves the flow as it is.
+    /// Decides what to do with the flow. A flow to a usable endpoint belongs in the default zone,
+    /// and a flow to an avoided endpoint in the parking zone. A flow to any other endpoint is
+    /// deleted. Returns `None` if the flow is in the right zone, or does not go to a Service.
     fn needed_change(&self, routes: &UdpRoutes) -> Option<Change> {
         let service = self.original.destination;
         // In `routes`, a node port has the unspecified address.
@@ -277,8 +281,9 @@ mod tests {
                 let at = |port| SocketAddr::new(ip.parse().unwrap(), port);
                 let [client, first, second] = [CLIENT_PORT, FIRST_PORT, SECOND_PORT]
                     .map(|port| UdpSocket::bind(at(port)).unwrap());
-                // Routes port 53 to the endpoint on port `usable`, and reconciles the flows. Each
-                // new flow gets a random source port, which tells it from a restored flow.
+                // Routes port 53 to the endpoint on port `usable`, and reconciles the flows. SNAT
+                // gives each new flow a random source port. So if the endpoint sees the same source
+                // port again, the old flow was restored.
                 let route_to = |usable: u16, avoided: &[u16]| {
                     run(&format!(
                         "nft 'flush ruleset; table {family} t {{ \

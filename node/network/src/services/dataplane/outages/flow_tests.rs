@@ -32,6 +32,7 @@ fn open_flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
         original: tuple(client, dialed),
         reply: tuple(server, client),
         state: TcpState::Open,
+        // Conntrack marks a flow as assured once its handshake is complete.
         is_assured: true,
         // The packets that the client and the server have sent.
         packets: [Some(1); 2],
@@ -53,7 +54,8 @@ fn lost_pods() -> LostPods {
 
 /// Shows `flows` to `traffic` as one pass over conntrack's table, and returns the findings. A flow
 /// is `idle` if its lost pod has sent nothing since the previous sample. It is `silent`, and may be
-/// reset, if no lost pod has sent a packet for 130 s. Packets before the first sample do not count.
+/// reset, unless a packet from a lost pod was seen in the last 130 s. The first sample only records
+/// the counters, so a flow that gets no further packet is silent from the second sample on.
 fn take_sample(traffic: &mut Traffic, time: Duration, flows: &[TcpFlow]) -> Sample {
     let mut sample = Sample {
         time,
@@ -108,7 +110,7 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
         ("silence", pod, "1111111", 2, false),
         // One new packet, in the third sample, prevents the reset of both flows.
         ("one packet", pod, "1122222", 0, false),
-        // To be alive takes new packets in five consecutive samples, and this has only four.
+        // Retransmissions can appear in four consecutive samples, so being alive takes five.
         ("retransmissions", pod, "12345556666666", 0, false),
         ("a stream", pod, "123456", 0, true),
         ("a new handshake", pod, "--1", 0, true),
@@ -221,16 +223,18 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
     // flow is kept rather than reset.
     #[rustfmt::skip] // a table
     let cases = [
-        // Through a cluster IP, only a reachable endpoint of that Service is a reason to reset.
+        // A reset helps only if the client can reconnect to another endpoint. Through a cluster IP,
+        // that must be a reachable endpoint of the same Service.
         (&[far][..], &[][..], through_a, true),
         (&[far, "10.42.2.3"], &[], through_a, true),
         (&[far, near], &[], through_a, false),
         (&[far, near], &[far], through_a, false),
-        // A direct connection is kept if `far` is the last endpoint of any Service.
+        // A direct connection names no Service, so it is kept if any Service has only `far`.
         (&[far, near], &[far], direct, true),
         (&[], &[far, near], direct, false),
         (&[], &[], direct, false),
-        // A client on the unreachable node needs an endpoint that is not on this node.
+        // A client on the unreachable node cannot reach this node either, so a reset helps only if
+        // the Service has an endpoint on another node.
         (&[near, "10.42.1.3"], &[], inbound, true),
         (&[near, far], &[], inbound, false),
     ];

@@ -23,9 +23,9 @@ use crate::services::{Catalog, NodeProperties};
 pub(in crate::services) struct LostEnd {
     pub node: Arc<str>,
     pub is_server: bool,
-    /// Whether packets from this end show that the node's pods can be reached. On the built-in
-    /// network, the packets of a `hostNetwork` pod do not show that, because they take a different
-    /// path from pod traffic.
+    /// Whether a packet from this end shows that the node's other pods can be reached too. It is
+    /// false only for a `hostNetwork` pod on the built-in network. That pod's packets take another
+    /// path than those of ordinary pods, so they may arrive while the pod network is broken.
     pub shows_pod_network_works: bool,
 }
 
@@ -80,6 +80,7 @@ impl LostPods {
 
     /// Returns the lost end of a connection, if it has one.
     pub fn end(&self, flow: &TcpFlow) -> Option<LostEnd> {
+        // For a connection to a Service, `dialed` is the Service's IP and `server` the endpoint's.
         let server = flow.reply.source.ip();
         let client = flow.original.source.ip();
         let dialed = flow.original.destination.ip();
@@ -121,8 +122,9 @@ fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr),
                 let end = LostEnd {
                     node: node_name.as_str().into(),
                     is_server: true,
-                    // If the node has pod ranges, its ordinary pods are found by range, so only a
-                    // `hostNetwork` pod is ever found through this entry.
+                    // A node with pod ranges is on the built-in network. `LostPods::end` finds its
+                    // ordinary pods by range first, and so uses this entry only for a `hostNetwork`
+                    // pod. A node without ranges uses a CNI plugin, where every endpoint counts.
                     shows_pod_network_works: pod_ranges.is_empty(),
                 };
                 Some(((cluster_ip, endpoint_ip), end))
@@ -132,7 +134,8 @@ fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr),
     endpoints
 }
 
-/// Whether `range` is inside the cluster CIDR, and does not contain this node's bridge address.
+/// Whether `range` can be another node's pod range. It must be inside the cluster CIDR. It must not
+/// contain the address of this node's pod bridge, or this node's own pods would count as lost.
 fn is_remote_pod_range(range: &IpNet, machine: &NodeProperties) -> bool {
     let Some(bridge_ip) = machine.gateway(Family::of(range.addr())) else {
         return false;

@@ -63,7 +63,7 @@ pub(in crate::services) struct Traffic {
     /// The connections of the baselines, by their original tuple and their server's IP.
     flows: HashMap<(Tuple, IpAddr), TrackedFlow>,
     /// The nodes from which any packet has arrived since their baseline, with the time of that sample.
-    last_heard: BTreeMap<Arc<str>, Duration>,
+    node_last_heard: BTreeMap<Arc<str>, Duration>,
 }
 
 #[derive(Default)]
@@ -76,12 +76,14 @@ pub(in crate::services) struct Sample {
     /// node has sent a packet in the last [`RESET_HOLD_OFF`]. Packets from before the baseline do
     /// not count.
     pub silent: Vec<(TcpFlow, LostEnd)>,
-    /// The open connections on which no packet has been counted since the previous sample.
+    /// The open connections on which no packet has been counted since the previous sample. They
+    /// include those in `silent`, which have been quiet for longer.
     pub idle: Vec<(TcpFlow, LostEnd)>,
 }
 
 impl Traffic {
-    /// Adds one conntrack entry to the sample, if its connection has a lost end.
+    /// Adds one conntrack entry to the sample, if its connection has a lost end. A connection of
+    /// the baseline is judged by its packet counter, and a newer one by its handshake.
     pub fn visit(&mut self, flow: &TcpFlow, lost: &LostPods, sample: &mut Sample) {
         let key = (flow.original, flow.reply.source.ip());
         if let Some(tracked) = self.flows.get_mut(&key)
@@ -89,10 +91,10 @@ impl Traffic {
         {
             // The connection is in its node's baseline.
             tracked.update(flow, sample.time);
-            // New packets also count for the whole node, unless they come from a `hostNetwork` pod
-            // and take another path than pod traffic.
+            // New packets also count for the whole node. The exception is a `hostNetwork` pod on
+            // the built-in network, whose packets take another path than those of other pods.
             if tracked.end.shows_pod_network_works && tracked.streak > 0 {
-                self.last_heard
+                self.node_last_heard
                     .insert(tracked.end.node.clone(), sample.time);
             }
             if tracked.end.shows_pod_network_works && tracked.streak >= ALIVE_STREAK {
@@ -101,7 +103,7 @@ impl Traffic {
             if tracked.streak == 0 && flow.state == TcpState::Open {
                 sample.idle.push((*flow, tracked.end.clone()));
                 // Without counters, nothing shows that the connection is silent.
-                if tracked.packets.is_some() && has_expired(tracked.last_heard, sample.time) {
+                if tracked.packets.is_some() && is_hold_off_over(tracked.last_heard, sample.time) {
                     sample.silent.push((*flow, tracked.end.clone()));
                 }
             }
@@ -112,7 +114,7 @@ impl Traffic {
                 // the node is alive. Conntrack marks such a flow as assured.
                 if flow.is_assured && end.shows_pod_network_works {
                     sample.alive.insert(end.node.to_string());
-                    self.last_heard.insert(end.node, sample.time);
+                    self.node_last_heard.insert(end.node, sample.time);
                 }
             } else if flow.state != TcpState::Connecting {
                 // The node has no baseline yet, and the connection becomes a part of it.
@@ -136,14 +138,14 @@ impl Traffic {
         let now = sample.time;
         sample
             .silent
-            .retain(|(_, end)| has_expired(self.last_heard.get(&end.node).copied(), now));
+            .retain(|(_, end)| is_hold_off_over(self.node_last_heard.get(&end.node).copied(), now));
     }
 
     /// Forgets the nodes whose outage is over.
     pub fn retain(&mut self, unreachable: &BTreeSet<String>) {
         if !self.nodes.is_subset(unreachable) {
             self.nodes.retain(|node| unreachable.contains(node));
-            self.last_heard
+            self.node_last_heard
                 .retain(|node, _| unreachable.contains(&**node));
             self.flows
                 .retain(|_, tracked| unreachable.contains(&*tracked.end.node));
@@ -152,6 +154,6 @@ impl Traffic {
     }
 }
 
-fn has_expired(last_heard: Option<Duration>, now: Duration) -> bool {
+fn is_hold_off_over(last_heard: Option<Duration>, now: Duration) -> bool {
     last_heard.is_none_or(|last_heard| now >= last_heard + RESET_HOLD_OFF)
 }
