@@ -55,9 +55,9 @@ impl Cni {
         blocking(|| ipam::stored(&self.settings.address_dir(), uid))
     }
 
-    /// Reads the network configuration, which a plugin's installer may change at any time. A
-    /// plugin's own network is in the first file by name. A chain is in the first file that uses
-    /// the built-in network.
+    /// Reads the network configuration, which a plugin's installer may change at any time. If a
+    /// plugin replaces the built-in network, this is the first file by name that does not use the
+    /// built-in network. If plugins are chained after it, this is the first file that does.
     pub fn load(&self) -> Result<Network, ConfigError> {
         let directory = &self.settings.cni.plugins.conf_dir;
         blocking(|| {

@@ -183,8 +183,8 @@ impl Reconciler<'_> {
     }
 
     /// With WireGuard, some nodes are reached at their bridge address instead of their IP. The
-    /// Service rules wait for the list of those addresses, so this publishes an empty list if
-    /// `repair` has published none.
+    /// Service rules are not written until the list of those addresses is published. If `repair`
+    /// has published none, this publishes an empty list, so that the rules do not wait for ever.
     fn unblock_service_rules(&self) {
         let bridge_addresses = &self.inputs.facts.bridge_addresses;
         if bridge_addresses.borrow().is_none() {
@@ -206,6 +206,7 @@ impl Reconciler<'_> {
         let is_recent = self
             .failing_since
             .is_some_and(|at| at.elapsed() < FAILURE_GRACE_PERIOD);
+        // With a CNI plugin this loop opens no bridge, so the last health report decides.
         let is_up = if self.inputs.settings.has_plugin_network() {
             !self.inputs.has_problem(Part::Network)
         } else {
@@ -214,8 +215,8 @@ impl Reconciler<'_> {
         // A recent failure is tolerated only if the pod network is already up.
         let is_tolerated = is_recent && is_up;
         if !is_tolerated {
-            let was_lost = self.inputs.has_problem(Part::Address);
-            if address_problem.is_some() && !was_lost {
+            let is_loss_reported = self.inputs.has_problem(Part::Address);
+            if address_problem.is_some() && !is_loss_reported {
                 // Reconnect, because connections from the lost address hang, and the NotReady
                 // status must reach the API server.
                 let _ = tokio::time::timeout(RETRY, self.inputs.api.reconnect()).await;
@@ -252,15 +253,15 @@ impl Reconciler<'_> {
             .encryption
             .plan(self.inputs, encryption_mode, &own, &wanted.peers)
             .await?;
-        let plan = match &wireguard {
+        let route_plan = match &wireguard {
             Some((_, encrypted_plan)) => encrypted_plan.routes.clone(),
             None => routes::plan(&own, &wanted.peers, settings.cluster_cidr),
         };
-        let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
+        let next_hops = Arc::new(route_plan.routes.iter().map(|route| route.via).collect());
         publish(&self.inputs.facts.next_hops, next_hops);
         let own_tunnel = self.uplink.tunnel.as_ref();
         // `remotes` are the far ends of the routes that use VXLAN.
-        let is_tunnelled = !plan.remotes.is_empty();
+        let is_tunnelled = !route_plan.remotes.is_empty();
         let mtu = match wireguard {
             Some(_) => self.uplink.encrypted_pod_mtu(settings.mtu),
             None => self.uplink.pod_mtu(settings.mtu, is_tunnelled),
@@ -275,15 +276,16 @@ impl Reconciler<'_> {
                 network
             }
         };
-        let views = self.inputs.pods.list();
-        let attached = views
+        // Only the pods that have an IP and have not released it (`cleaned`) need their veths.
+        let all_pods = self.inputs.pods.list();
+        let attached = all_pods
             .iter()
             .filter(|view| view.ip.is_some() && !view.cleaned);
         let pods: Vec<_> = attached
             .filter_map(|view| Some((view.uid.clone(), view.netns.clone()?)))
             .collect();
         network.repair(&pods, mtu).await?;
-        let rules = tunnel::guard(own_tunnel, &plan.remotes, &settings.bridge);
+        let rules = tunnel::guard(own_tunnel, &route_plan.remotes, &settings.bridge);
         let guard_error = self.vxlan_guard.apply(rules, is_tunnelled).await.err();
         // Both branches return the changes that the kernel refused.
         let refused = match &wireguard {
@@ -299,7 +301,7 @@ impl Reconciler<'_> {
                 } else {
                     None
                 };
-                network.set_peers(&plan, guarded_tunnel).await?
+                network.set_peers(&route_plan, guarded_tunnel).await?
             }
         };
         let no_common_family =
@@ -307,8 +309,8 @@ impl Reconciler<'_> {
         let overlaps = |range| format!("the pod range {range} is a part of another node's");
         let route_errors: Vec<String> = (refused.iter().map(ToString::to_string))
             .chain(guard_error.map(|error| error.to_string()))
-            .chain(plan.unreachable.iter().map(no_common_family))
-            .chain(plan.overlapping.iter().map(overlaps))
+            .chain(route_plan.unreachable.iter().map(no_common_family))
+            .chain(route_plan.overlapping.iter().map(overlaps))
             .collect();
         self.warn_of_routes(&route_errors);
         self.repair_host_routes().await;
@@ -342,6 +344,7 @@ impl Reconciler<'_> {
         let is_encrypted = match wanted.encryption.as_deref() {
             Some("wireguard") => true,
             Some("none") => false,
+            // A missing or invalid setting changes nothing.
             _ => Encryption::was_on(&inputs.settings),
         };
         if !is_encrypted {
@@ -383,14 +386,16 @@ impl Reconciler<'_> {
     fn address_problem(&self, wanted: &DesiredLinks) -> Option<String> {
         let address = self.inputs.settings.node_ip;
         let links = &self.uplink.interfaces;
+        // If no interfaces are known, nothing shows that the address is missing.
         let is_local =
             address.is_loopback() || links.is_empty() || links.iter().any(|link| link.has(address));
         let had_address = self.inputs.had_address.fetch_or(is_local, Relaxed);
-        // If a peer is on a local network segment, there is no NAT between that peer and this node,
-        // so the node's IP must be local.
+        // Behind NAT, the node's IP may rightly be on no interface. NAT is ruled out if the IP was
+        // on an interface earlier, or if another node is on one of this machine's network segments.
         let mut peer_ips = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
         let is_on_local_segment = |ip| links.iter().any(|link| link.is_neighbour_of(ip));
-        let is_needed = had_address || peer_ips.any(|ip| is_on_local_segment(*ip));
-        (!is_local && is_needed).then(|| format!("node IP {address} {ADDRESS_GONE} of the machine"))
+        let must_be_local = had_address || peer_ips.any(|ip| is_on_local_segment(*ip));
+        (!is_local && must_be_local)
+            .then(|| format!("node IP {address} {ADDRESS_GONE} of the machine"))
     }
 }

@@ -2,7 +2,8 @@
 //! (ADR 89). It works without an API server.
 //!
 //! The `Detector` makes the decisions, and this module does its I/O. It works in *rounds* of
-//! 250 ms, in each of which it pings a few peers.
+//! 250 ms, in each of which it pings a few peers. A *hint* is a message from a peer that a third
+//! node has stopped answering.
 
 mod report;
 
@@ -87,7 +88,7 @@ impl PeerProbes {
                 Ok(icmp) => self.probe(&icmp, own, addresses).await?,
                 Err(error) => {
                     self.publish(BTreeSet::new())?;
-                    // The bridge may not exist yet.
+                    // `own` is not available until the pod bridge exists, so retry that error.
                     if error.kind() != ErrorKind::AddrNotAvailable {
                         return Err(error.into());
                     }
@@ -128,14 +129,14 @@ impl PeerProbes {
                 // An address may now belong to another node, so publish the names again.
                 published.unreachable = None;
             }
-            let (answers, is_complete) = icmp.answers();
+            let (answers, has_all_answers) = icmp.answers();
             for from in answers.into_iter().chain(tcp.answers()) {
                 detector.answered(from);
             }
             self.note_pod_traffic(&mut detector, &addresses);
             // Skip the round if answers may have been dropped in a flood of packets. Otherwise
             // healthy peers would be suspected.
-            if is_complete {
+            if has_all_answers {
                 let messages = detector.round();
                 tcp.send(&messages);
                 icmp.send(messages);
@@ -161,7 +162,9 @@ impl PeerProbes {
         }
     }
 
-    /// A failure only becomes a warning, because a restart would forget which peers have answered.
+    /// Publishes the unreachable nodes if they have changed. A failure only becomes a warning, and
+    /// the next round tries again. Returning an error would restart this task with a new
+    /// `Detector`, which would not know which peers have answered before.
     fn publish_if_changed(
         &self,
         detector: &Detector,
@@ -260,8 +263,8 @@ impl PeerProbes {
     }
 }
 
-/// A *hint* is a message from a peer that a third node has stopped answering. It makes this node
-/// probe the third node too, and may be forwarded.
+/// Handles the peers' hints until `end`. A hint makes this node probe the suspected node too, and
+/// may be forwarded to other peers.
 async fn handle_hints_until(end: Instant, icmp: &Icmp, detector: &mut Detector) -> io::Result<()> {
     while Instant::now() < end {
         let Ok(hints) = timeout_at(end, icmp.hints()).await else {

@@ -57,7 +57,7 @@ pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
         health.send_modify(|health| {
             health.problems.insert(
                 Part::Reachability,
-                // The constant continues the sentence with "have not been reached ... yet".
+                // `UNCHECKED` is "have not been reached from the pods' bridge yet".
                 format!("cluster DNS and the API {UNCHECKED}"),
             );
         });
@@ -113,8 +113,8 @@ impl Readiness {
         let mut failures = Failures::default();
         loop {
             let has_changed = self.open_firewall(&mut last_outcome).await;
-            // Any notification triggers a probe, because the iptables listing does not show changes
-            // to native nftables tables.
+            // `has_changed` covers only the iptables rules. A change to a native nftables table
+            // shows only as a netlink notification, so a queued notification makes a probe due too.
             if netlink.drain() || has_changed {
                 probed_at = None;
             }
@@ -135,6 +135,8 @@ impl Readiness {
             let targets = self.targets();
             let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
             let mut delay = PERIOD;
+            // After a recent successful probe, one DNS query from the host is enough. Run the full
+            // probe if there is no such probe, or if the query fails.
             if !is_fresh || !targets.resolves().await {
                 if let Err(fault) = self.probe(&targets).await {
                     delay = self.record_failure(&fault, &mut failures).await;
@@ -146,8 +148,8 @@ impl Readiness {
                 }
             }
             drop(stall_guard);
-            // A change of the firewall or the bridge makes a probe due, but the timer alone does
-            // not.
+            // Wait for the next round. A change of the firewall or the bridge makes a probe due.
+            // The timer skips that with `continue`, so a recent successful probe still counts.
             tokio::select! {
                 () = sleep(delay) => continue,
                 () = netlink.changed() => sleep(DEBOUNCE).await,
@@ -191,7 +193,8 @@ impl Readiness {
         tracing::debug!(?fault, "the probe of the pod network failed");
         let (total_count, total_duration) = failures.all.add_failure();
         let delay = RETRY.delay(total_count);
-        // The back-off follows all failures, but a block must last for its own streak.
+        // The delay above grows with failures of any kind. A `Blocked` fault, however, is judged
+        // only by the unbroken run of `Blocked` faults, so any other fault resets that run.
         let (count, duration) = if matches!(fault, Fault::Blocked(_)) {
             failures.blocked.add_failure()
         } else {

@@ -35,8 +35,8 @@ use crate::shared::bridge::Bridge;
 use saved::{InvalidCidrs, SavedNetwork};
 
 const RETRY: Duration = Duration::from_secs(10);
-/// The delay between a pod's request for new rules and the sync. The pod publishes its address only
-/// just after the request.
+/// The delay between a pod's request for new rules and the sync. The rules need the pod's
+/// address, which the pod publishes just after the request.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -60,8 +60,8 @@ pub struct Standalone {
     kernel: Arc<Mutex<KernelState>>,
 }
 
-/// This state outlives a restart of `StandaloneNetwork::run`, which would otherwise mistake its own
-/// rules for the previous daemon's.
+/// The result of the first look at the kernel, which is kept if `StandaloneNetwork::run` restarts.
+/// A second look would find the rules that `run` wrote, and mistake them for the previous daemon's.
 #[derive(Default)]
 struct KernelState {
     /// Whether the kernel had no Service rules at first, as after a reboot. Only then does
@@ -116,6 +116,8 @@ impl StandaloneNetwork {
             // If the check fails, the tables may exist, and so they are left alone.
             matches!(tables_exist, Ok(false))
         });
+        // If pod traffic was encrypted before, and the kernel has lost its rules, unencrypted pod
+        // traffic must be blocked again.
         let mut encryption =
             (owns_rules && Encryption::was_on(&self.settings)).then(Encryption::new);
         let connectivity = &self.standalone.connectivity;
@@ -144,6 +146,7 @@ impl StandaloneNetwork {
         encryption: Option<&mut Encryption>,
         proxy: Option<&mut ServiceProxy<Nft>>,
     ) -> Result<(), SetupError> {
+        // `busy` tells the supervisor that this task is working, so that it can notice a stall.
         let _stall_guard = busy();
         if let Some(encryption) = encryption {
             encryption.block_clear_text(&self.settings).await?;

@@ -4,13 +4,14 @@
 //! Each reconcile calls `plan`, which switches WireGuard on or off and computes the peers. If
 //! WireGuard is on, `apply` then installs the guard, the routes and the peers.
 //!
-//! WireGuard is on while the node has a key. Only an explicit `none` in the cluster's setting
-//! removes the key, so no outage causes a fallback to clear text.
+//! WireGuard is on while the directory with the node's key exists. Only an explicit `none` in the
+//! cluster's setting removes that directory. So a node that cannot read the setting, as in an
+//! outage of the API servers, keeps encrypting.
 //!
 //! The *holder* of a node IP is the node that has proved to own it, by answering a WireGuard ping
 //! at that address. Pods' traffic to such an IP is routed through WireGuard to its holder, and the
-//! guard drops that traffic on any other link. The holders are saved, so that the guard covers
-//! their IPs after a reboot, before any ping is answered.
+//! guard drops that traffic on any other link. After a reboot no ping has been answered yet, but
+//! the guard must already cover those IPs. So the holders are saved on disk.
 
 mod files;
 pub(crate) mod paths;
@@ -198,6 +199,7 @@ impl Encryption {
             &node_ips,
             users,
         );
+        // `has_table` is false only for rules that just delete the nftables table.
         let has_table = true;
         let applied = self
             .guard
@@ -259,8 +261,9 @@ fn ensure_key(settings: &Settings, peers: &[PeerNode]) -> Result<PublicKey, Netw
     key.map_err(io_error(doing))
 }
 
-/// Tells the Service rules which node IPs are not routed through WireGuard. For each such IP, the
-/// rules use the address of that node's pod bridge instead. Without a plan, WireGuard is off.
+/// Tells the Service rules which node IPs are not routed through WireGuard. A host-network endpoint
+/// at such an IP, say 192.168.1.2, is reached at the address of its node's pod bridge instead, say
+/// 10.42.1.1. `plan` is `None` while WireGuard is off.
 fn publish_bridge_addresses(inputs: &LinkSync, plan: Option<&EncryptedPlan>) {
     let addresses = plan
         .map(|plan| plan.bridge_addresses.clone())

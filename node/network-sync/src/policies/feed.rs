@@ -74,12 +74,14 @@ impl Feed {
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             };
-            // Call `lacks_policies` first, whatever the error is. If this server is down, the
-            // failure of that request makes the client fail over to another server.
+            // Call `lacks_policies` even if the error is not 403 or 404, because the request has a
+            // side effect: if this server is down, its failure makes the client switch to another
+            // server.
             let is_resource_missing = lacks_policies(&self.api).await;
             if is_resource_missing && error.is_forbidden_or_not_found() {
-                // The server's release has no NetworkPolicy. If no server has sent any policies
-                // either, let pods start without them.
+                // The server's release has no NetworkPolicy. If no server has sent a snapshot yet,
+                // let pods start without policies. Otherwise keep the policies, and try another
+                // server.
                 if self.policies.received.lock().objects.is_none() {
                     self.policies.received.lock().revision = START_ALL_PODS;
                     self.policies.request_sync();
@@ -123,6 +125,7 @@ impl Feed {
                 update => updates.push(update),
             }
         }
+        // If `batch` is still `Snapshot`, the stream ended before its first `Synced`.
         if batch == Batch::Snapshot {
             return Err(StreamError::Incomplete);
         }

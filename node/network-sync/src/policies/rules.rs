@@ -65,12 +65,12 @@ pub(crate) struct PolicyRules {
 }
 
 /// The inputs of a sync that left no namespace stale. Syncing them again would change nothing.
-struct Applied {
+struct SyncedInputs {
     objects: Arc<ClusterObjects>,
     machine: LocalNode,
 }
 
-impl Applied {
+impl SyncedInputs {
     fn is_same(&self, objects: &Arc<ClusterObjects>, machine: &LocalNode) -> bool {
         Arc::ptr_eq(&self.objects, objects) && self.machine == *machine
     }
@@ -98,7 +98,7 @@ impl PolicyRules {
         let mut budget_reports = BudgetReports::default();
         let mut check_timer = tokio::time::interval(CHECK_PERIOD);
         // Clearing this forces a sync.
-        let mut applied: Option<Applied> = None;
+        let mut last_synced: Option<SyncedInputs> = None;
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
@@ -106,15 +106,16 @@ impl PolicyRules {
             let others_changed_tables = netlink.drain();
             if others_changed_tables {
                 enforcer.invalidate();
-                applied = None;
+                last_synced = None;
             }
             let mut error: Option<Arc<FirewallError>> = None;
             let has_policies = objects
                 .as_ref()
                 .is_some_and(|objects| !objects.policies.is_empty());
             if let Some(machine) = self.describe_machine(has_policies).await {
+                // Sync once the policies have arrived, unless these inputs are already synced.
                 if let Some(objects) = objects
-                    && !applied
+                    && !last_synced
                         .as_ref()
                         .is_some_and(|last| last.is_same(&objects, &machine))
                 {
@@ -131,7 +132,7 @@ impl PolicyRules {
                         Err(cause) => error = Some(Arc::new(cause)),
                     }
                     let is_complete = error.is_none() && enforcer.stale().is_empty();
-                    applied = is_complete.then(|| Applied {
+                    last_synced = is_complete.then(|| SyncedInputs {
                         objects,
                         machine: machine.clone(),
                     });
@@ -158,11 +159,11 @@ impl PolicyRules {
                 () = netlink.changed() => {
                     tracing::warn!("another process changed the nftables tables `caravel-policy`: restoring them");
                     enforcer.invalidate();
-                    applied = None;
+                    last_synced = None;
                     tokio::time::sleep(REBUILD_DELAY).await;
                 }
                 _ = check_timer.tick() => {
-                    applied = None;
+                    last_synced = None;
                     enforcer = check(enforcer).await;
                 }
             }
@@ -247,11 +248,11 @@ impl PolicyRules {
         has_policies: bool,
     ) {
         self.policies.in_force.send_modify(|in_force| {
-            let before = in_force.pods.take().unwrap_or_default();
-            // Without policies, `pods` stays `None`, and only the revision decides whether a pod is
-            // covered.
+            let previously_covered = in_force.pods.take().unwrap_or_default();
+            // Without policies there are no rules for single pods, so `pods` stays `None`. A pod is
+            // then covered as soon as `in_force.revision` reaches the revision it waits for.
             if has_policies {
-                in_force.pods = Some(covered_pods(machine, stale, revision, &before));
+                in_force.pods = Some(covered_pods(machine, stale, revision, &previously_covered));
             }
             in_force.revision = revision;
             in_force.error = None;
@@ -329,19 +330,20 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
 }
 
 /// Maps each pod's UID to its IP and to the revision of the policies that are in force for the pod.
-/// A pod of a stale namespace keeps its entry from `before`, or is left out if it has none.
+/// The rules of a stale namespace have not been updated, so its pods keep their entries from
+/// `previously_covered`, or are left out if they have none.
 fn covered_pods(
     machine: &LocalNode,
     stale: &BTreeSet<&str>,
     revision: u64,
-    before: &BTreeMap<String, (IpAddr, u64)>,
+    previously_covered: &BTreeMap<String, (IpAddr, u64)>,
 ) -> BTreeMap<String, (IpAddr, u64)> {
     let pods = machine.pods.iter().filter_map(|(uid, (ips, details))| {
         let is_stale = details
             .as_ref()
             .is_some_and(|pod| stale.contains(pod.namespace.as_str()));
         let ip_and_revision = if is_stale {
-            *before.get(uid)?
+            *previously_covered.get(uid)?
         } else {
             (*ips.first()?, revision)
         };

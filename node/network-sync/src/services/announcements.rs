@@ -36,11 +36,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// At most this many other nodes are probed, and at most this many API servers.
 const MAX_PROBED: usize = 3;
 
-/// Returns the pool addresses that this node can serve, each with an optional fallback.
+/// Returns the pool addresses that this node can serve. The map's value chooses the network link.
 ///
-/// Normally an address is announced on the link whose subnet contains it, and has no fallback. If
-/// no node has such a link, the fallback is this node's IP, and the address is announced on the
-/// link that has this IP.
+/// Normally the value is `None`, and the address is announced on the link whose subnet contains it.
+/// If no node has such a link, the value is this node's IP as a fallback, and the address is
+/// announced on the link that has this IP.
 pub(super) fn candidates(
     catalog: &Catalog,
     nodes: &Store<Node>,
@@ -69,6 +69,7 @@ pub(super) fn candidates(
         return addresses;
     }
     let nodes = nodes.state();
+    // A node that is excluded from load balancers serves no address.
     let is_excluded = nodes
         .iter()
         .filter(|node| node.metadata.name.as_ref() == Some(&settings.name))
@@ -98,6 +99,7 @@ pub(crate) struct AnnounceError(#[from] LinkError);
 #[derive(Clone)]
 pub(crate) struct Announcer {
     pub node: String,
+    /// The input of the elections: the addresses that this node competes for, and its fitness.
     pub announcements: watch::Sender<Announcements>,
     pub nodes: Store<Node>,
     pub slices: Store<EndpointSlice>,
@@ -136,7 +138,8 @@ impl Announcer {
             let now_owned = owned.borrow().clone();
             log_changes(&last_owned, &now_owned);
             last_owned = now_owned;
-            // Only an owner needs to probe. An isolated node goes on, to notice its recovery.
+            // A node that owns an address probes other machines, to find out whether it is cut off.
+            // If it is, it keeps probing after it has lost its addresses, to notice its recovery.
             if is_isolated || !last_owned.is_empty() {
                 let targets = probe_targets(&self.node, &self.nodes, &self.slices);
                 is_isolated = !reaches_any(targets).await;
@@ -200,7 +203,8 @@ fn probe_targets(
 }
 
 /// Whether any of the machines responds to a TCP connection, even by refusing it. The first machine
-/// is tried at once, and the rest only if it has not responded within 100 ms.
+/// is tried at once, and the rest only if it has not responded within 100 ms. Without any machine
+/// to try, the node does not count as cut off.
 async fn reaches_any(machines: Vec<SocketAddr>) -> bool {
     if machines.is_empty() {
         return true;

@@ -30,10 +30,10 @@ pub(super) struct BusyPorts {
     is_watching: bool,
     /// The listening sockets, except the Ingress proxy's. Those are left out because the control
     /// plane, not the node, decides whether the proxy or a load balancer gets a port.
-    listening: Listeners,
+    listening_without_proxy: Listeners,
     /// All listening sockets. They are read only while an external IP is an address of this
     /// machine.
-    all_listening: Option<Listeners>,
+    listening_with_proxy: Option<Listeners>,
     read_at: Option<Instant>,
 }
 
@@ -62,9 +62,10 @@ impl BusyPorts {
         );
         let has_external_ip = !own_external_ips.is_empty();
         self.is_watching = has_proxy || has_external_ip || !usage.load_balancer_ports.is_empty();
-        // The reading is also outdated when the first external IP appears or the last one
-        // disappears.
-        let is_stale = has_external_ip != self.all_listening.is_some()
+        // Read the sockets again if the last reading is half a period old. Also do so when the
+        // first external IP appears or the last one disappears, because `listening_with_proxy` must
+        // exist exactly while there is such an IP.
+        let is_stale = has_external_ip != self.listening_with_proxy.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
             let proxy_inodes = proxy_files.map(inodes_named_in).unwrap_or_default();
@@ -76,7 +77,7 @@ impl BusyPorts {
         let is_external_ip_port =
             |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
         let requested_and_taken = |addresses: &[IpAddr]| {
-            let mut ports = taken_ports(&self.listening, host_ports, addresses);
+            let mut ports = taken_ports(&self.listening_without_proxy, host_ports, addresses);
             ports.retain(|port| {
                 is_load_balancer_port(port) || (has_proxy && INGRESS_PORTS.contains(port))
             });
@@ -87,11 +88,12 @@ impl BusyPorts {
         for (address, ports) in &mut machine.other_addresses {
             *ports = requested_and_taken(&[*address]);
         }
-        // On each external IP of this machine, tell the Ingress proxy's ports from the others.
-        if let Some(all_listening) = &self.all_listening {
+        // Record who uses each requested port on this machine's external IPs. A port that is taken
+        // only when the Ingress proxy's sockets are counted belongs to the proxy.
+        if let Some(listening_with_proxy) = &self.listening_with_proxy {
             for ip in own_external_ips {
-                let without_proxy = taken_ports(&self.listening, host_ports, &[ip]);
-                for port in taken_ports(all_listening, host_ports, &[ip])
+                let without_proxy = taken_ports(&self.listening_without_proxy, host_ports, &[ip]);
+                for port in taken_ports(listening_with_proxy, host_ports, &[ip])
                     .into_iter()
                     .filter(is_external_ip_port)
                 {
@@ -103,7 +105,9 @@ impl BusyPorts {
                 }
             }
         }
-        // List the load balancers' pool addresses and the node ports that Services also request.
+        // Two more things can collide with a request: an address that a load balancer got from the
+        // address pool may also be an external IP, and a node port may have the number of a
+        // requested port. List only those that do collide.
         let pooled = usage
             .pool_addresses
             .keys()
@@ -117,8 +121,8 @@ impl BusyPorts {
 
     fn read_listeners(&mut self, proxy_inodes: &BTreeSet<u64>, has_external_ip: bool) {
         // `read` skips the sockets with the given inodes.
-        self.listening = listeners::read(proxy_inodes);
-        self.all_listening = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
+        self.listening_without_proxy = listeners::read(proxy_inodes);
+        self.listening_with_proxy = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
         self.read_at = Some(Instant::now());
     }
 }

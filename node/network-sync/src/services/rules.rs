@@ -1,9 +1,9 @@
 //! Reconciles the nftables rules for Services and host ports. It runs when the cluster changes,
 //! when another process changes the rules, and periodically.
 //!
-//! The [`ServiceProxy`] builds and applies the rules from two inputs. Its [`Catalog`] holds the
-//! Services and their EndpointSlices. A [`NodeProperties`] holds the properties of this node and of the
-//! cluster's configuration.
+//! The [`ServiceProxy`] keeps the rules in the nftables table `caravel`, and builds them from two
+//! inputs. Its [`Catalog`] holds the Services and their EndpointSlices. A [`NodeProperties`] holds
+//! the properties of this node and of the cluster's configuration.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -88,7 +88,7 @@ struct State {
     /// The TCP connections with pods on unreachable nodes.
     connections: Connections,
     /// The warning about Services that the node does not fully serve.
-    declined: UnservedObjectsWarning,
+    unserved_warning: UnservedObjectsWarning,
     /// Whether the published load balancer addresses reflect the current Services and Nodes.
     are_announcements_current: bool,
     has_raised_sysctls: bool,
@@ -103,8 +103,8 @@ impl ServiceRules {
         let mut timer = tokio::time::interval(PERIOD);
         let mut dns_ports = self.local.dns_ports.clone();
         loop {
-            if let Some(machine) = self.machine() {
-                self.reconcile(&mut state, &netlink, machine);
+            if let Some(properties) = self.node_properties() {
+                self.reconcile(&mut state, &netlink, properties);
             }
             // While a node is unreachable, the connections to its pods are checked at this
             // interval.
@@ -142,7 +142,7 @@ impl ServiceRules {
             busy_ports: BusyPorts::default(),
             cluster_addresses: ClusterAddresses::default(),
             connections: Connections::default(),
-            declined: UnservedObjectsWarning::default(),
+            unserved_warning: UnservedObjectsWarning::default(),
             are_announcements_current: false,
             has_raised_sysctls: false,
             failures: 0,
@@ -151,12 +151,12 @@ impl ServiceRules {
 
     /// Runs one reconcile:
     ///
-    /// 1. It updates the catalog, completes `machine`, and syncs the rules.
+    /// 1. It updates the catalog, completes `properties`, and syncs the rules.
     /// 2. It warns of the Services that are not fully served.
     /// 3. It updates what follows from the rules: health check ports, the Node's annotation, the
     ///    values that other components read, and connections to unreachable nodes.
     /// 4. It reports the node's health.
-    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: NodeProperties) {
+    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut properties: NodeProperties) {
         let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
         // If another process has changed the table, make the next sync replace the whole table.
@@ -175,18 +175,18 @@ impl ServiceRules {
             }
             state
                 .cluster_addresses
-                .update(self, nodes_changed, &mut machine);
+                .update(self, nodes_changed, &mut properties);
             state.busy_ports.find(
                 &proxy.catalog.usage,
-                &mut machine,
+                &mut properties,
                 &[host_ports.as_slice(), &plugin_ports].concat(),
                 &self.settings.run_dir,
             );
             // The result is `Ok(true)` if any rule has changed.
-            let sync_result = proxy.sync(&machine, &host_ports);
+            let sync_result = proxy.sync(&properties, &host_ports);
             // After a failed sync, the previous rules may still be in force.
             let has_table =
-                sync_result.is_ok() || proxy.tables_exist(machine.cluster_cidr).unwrap_or(false);
+                sync_result.is_ok() || proxy.tables_exist(properties.cluster_cidr).unwrap_or(false);
             (sync_result, has_table)
         });
         let is_synced = sync_result.is_ok();
@@ -200,23 +200,25 @@ impl ServiceRules {
         if state.proxy.has_backlog() {
             self.rules_changed.notify_one();
         }
-        let checks = state.proxy.catalog.health_checks(&machine.node);
-        if machine.proxies_services {
+        let checks = state.proxy.catalog.health_checks(&properties.node);
+        if properties.proxies_services {
             state.health_ports.serve(checks, self.settings.listen.ip());
         }
         self.annotations.set(
             node::PORTS_IN_USE,
-            busy_ports::annotation(&machine.ports_in_use),
+            busy_ports::annotation(&properties.ports_in_use),
         );
-        publish(&self.facts.service_ranges, machine.service_cidrs.clone());
+        publish(&self.facts.service_ranges, properties.service_cidrs.clone());
         if let Ok(has_new_rules) = sync_result {
-            publish(&self.translated_to, Some(machine.dns_ports));
-            // Offer to announce a load balancer's address only once its rules are in force.
+            publish(&self.translated_to, Some(properties.dns_ports));
+            // Announcing a load balancer's address draws its traffic to this node. So an address is
+            // published for announcing only once its rules are in force.
             self.update_announcements(state);
             let has_release_changed_table =
-                self.release_connections(state, &machine, has_new_rules);
+                self.release_connections(state, &properties, has_new_rules);
             if has_new_rules || has_release_changed_table {
-                // Discard the notifications of the node's own changes.
+                // Netlink also notifies this node of its own changes. Discard those notifications,
+                // or the loop would blame another process and rebuild the table.
                 netlink.drain();
             }
         }
@@ -234,8 +236,9 @@ impl ServiceRules {
         if let Some(problem) = &problem {
             tracing::warn!("{problem}");
         }
-        // The node becomes NotReady only if it has no table at all. With the previous rules in
-        // force it still works, and one bad Service must not make every node NotReady.
+        // The node becomes NotReady only if the sync has failed repeatedly, and there is no table
+        // at all. With the previous rules in force the node still works, and one bad Service must
+        // not make every node NotReady.
         health::report(
             &self.health,
             Part::Rules,
@@ -250,7 +253,7 @@ impl ServiceRules {
         }
         let declined = state.proxy.declined();
         let first = declined.and_then(|all| all.first_key_value());
-        state.declined.set(
+        state.unserved_warning.set(
             first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
             declined.map_or(0, |all| all.len()),
             "give the Service another address or port, or make its namespace's Services smaller",
@@ -279,7 +282,7 @@ impl ServiceRules {
     fn release_connections(
         &self,
         state: &mut State,
-        machine: &NodeProperties,
+        properties: &NodeProperties,
         has_new_rules: bool,
     ) -> bool {
         let ranges_of = |name: &str| {
@@ -290,7 +293,7 @@ impl ServiceRules {
         };
         let cluster = Cluster {
             catalog: &state.proxy.catalog,
-            machine,
+            machine: properties,
             ranges_of: &ranges_of,
             slices: &|| self.slices.state(),
         };
@@ -301,7 +304,7 @@ impl ServiceRules {
 
     /// Returns `None` until all inputs have synced, so that incomplete rules never replace the
     /// previous daemon's.
-    fn machine(&self) -> Option<NodeProperties> {
+    fn node_properties(&self) -> Option<NodeProperties> {
         let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
         let has_nodes = matches!(self.nodes.wait_until_ready().now_or_never(), Some(Ok(())));
         if !has_nodes {
@@ -357,8 +360,13 @@ struct ClusterAddresses {
 }
 
 impl ClusterAddresses {
-    /// Refreshes the addresses, and copies them and the API servers' ports into `machine`.
-    fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut NodeProperties) {
+    /// Refreshes the addresses, and copies them and the API servers' ports into `properties`.
+    fn update(
+        &mut self,
+        rules: &ServiceRules,
+        nodes_changed: bool,
+        properties: &mut NodeProperties,
+    ) {
         let servers = api_endpoints(&rules.slices);
         // Ignore an empty list. A restarting API server removes itself from the endpoints for a
         // moment, and its port must stay reserved meanwhile.
@@ -374,8 +382,8 @@ impl ClusterAddresses {
             }
             self.addresses = Arc::new(all);
         }
-        machine.occupied.machines = self.addresses.clone();
-        machine.api_ports = self
+        properties.occupied.machines = self.addresses.clone();
+        properties.api_ports = self
             .servers
             .iter()
             .map(|server| Port::tcp(server.port()))
