@@ -90,7 +90,7 @@ impl Recorder {
         let mut streams = StreamMap::<Source, Changes>::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // This is `Some` while the last write has failed, and keeps that failure reported.
+        // A `Warning` is reported until it is dropped. This one is held while writes fail.
         let mut write_warning = None;
         while !shutdown.is_cancelled() {
             tokio::select! {
@@ -164,13 +164,13 @@ struct Recording {
     /// The essential sources that no server has sent yet.
     unread_essential: BTreeSet<Source>,
     /// Whether the snapshot has changed, so that its pods may refer to other sources than before.
-    has_new_references: bool,
+    must_check_references: bool,
     schedule: Schedule,
-    /// The warnings about sections that were dropped for their size, by API path. A warning is
-    /// reported for as long as it is held here.
-    over_budget: std::collections::BTreeMap<String, Warning>,
-    /// The warnings about namespaces that do not fit into the file.
-    left_out: Vec<Warning>,
+    /// The warnings about sections that were too large even for the snapshot in memory, by API
+    /// path. A warning is reported for as long as it is held here.
+    section_warnings: std::collections::BTreeMap<String, Warning>,
+    /// The warnings about namespaces that are in the snapshot, but do not fit into the file.
+    namespace_warnings: Vec<Warning>,
 }
 
 impl Recording {
@@ -178,10 +178,10 @@ impl Recording {
         Self {
             snapshot,
             unread_essential: ESSENTIAL.into(),
-            has_new_references: true,
+            must_check_references: true,
             schedule: Schedule::default(),
-            over_budget: Default::default(),
-            left_out: Vec::new(),
+            section_warnings: Default::default(),
+            namespace_warnings: Vec::new(),
         }
     }
 
@@ -189,12 +189,13 @@ impl Recording {
     /// an omitted namespace is included again once its objects fit.
     fn content(&mut self) -> Snapshot {
         let (content, left_out) = shares::fit(&self.snapshot, CAPACITY);
-        self.left_out.clear();
+        self.namespace_warnings.clear();
         for namespace in left_out.into_iter().take(MAX_WARNINGS) {
             let message =
                 format!("the offline cache is full, and leaves out the namespace {namespace}");
             let remedy = "its pods will not start without a server: delete or shrink its Ingresses, Services, NetworkPolicies or pods";
-            self.left_out.push(Warning::problem(message, remedy));
+            self.namespace_warnings
+                .push(Warning::problem(message, remedy));
         }
         content
     }
@@ -209,28 +210,28 @@ impl Recording {
         if effect == Effect::OverBudget {
             let message = format!("the offline cache has no room for {path}");
             let remedy = "the pods that use it will not start without a server: make their ConfigMaps and Secrets smaller";
-            self.over_budget
+            self.section_warnings
                 .insert(path, Warning::problem(message, remedy));
         } else {
-            self.over_budget.remove(&path);
+            self.section_warnings.remove(&path);
         }
         let is_pod_removed = source == Source::Pods && effect == Effect::Shrunk;
         let is_urgent = source == Source::Policies || is_pod_removed;
         self.schedule.changed(Instant::now(), is_urgent);
-        self.has_new_references = true;
+        self.must_check_references = true;
     }
 
     /// Starts and stops watch streams to match the sources that the node's pods need,
     /// and drops the sections that no pod refers to any more.
     fn follow_references(&mut self, clients: &Clients, streams: &mut StreamMap<Source, Changes>) {
-        if !self.has_new_references {
+        if !self.must_check_references {
             return;
         }
-        self.has_new_references = false;
+        self.must_check_references = false;
         let mut needed = wanted(&self.snapshot, &clients.node);
         let paths = BTreeSet::from_iter(needed.iter().map(Source::path));
         self.snapshot.0.retain(|path, _| paths.contains(path));
-        self.over_budget.retain(|path, _| paths.contains(path));
+        self.section_warnings.retain(|path, _| paths.contains(path));
         // After this loop, `needed` has only the sources that have no stream yet.
         for source in Vec::from_iter(streams.keys().cloned()) {
             let is_needed = needed.remove(&source);
@@ -288,8 +289,10 @@ mod tests {
         // the expected writes.
         for (changes, is_urgent, expected) in [
             (0..0, false, &[][..]),
+            // The first write waits for `DEBOUNCE`, and later ones for `WRITE_EVERY`.
             (0..2, false, &[2]),
             (0..20, false, &[2, 12, 22]),
+            // An urgent change is written at once, but at most once per `URGENT_EVERY`.
             (0..1, true, &[0]),
             (0..6, true, &[0, 2, 4, 6]),
         ] {
