@@ -133,7 +133,8 @@ pub(super) async fn expand_if_pending(
             record_size(csi, volume, bytes(size)).await;
             return patch_resize_status(csi, &claim, Progress::Completed(size)).await;
         };
-        // An infeasible resize is not tried again, while one in progress is.
+        // Choose the claim's next status. `pending_size` tries `NodeResizeInProgress` again, but
+        // not `NodeResizeInfeasible`.
         let resize_status = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
             // The user has since requested another size, and the external resizer starts on that
@@ -143,8 +144,9 @@ pub(super) async fn expand_if_pending(
             }
             _ => "NodeResizeInProgress",
         };
-        // Record only a definite failure in the claim. `FailedPrecondition` means that the driver
-        // cannot expand the volume while it is mounted.
+        // Write the failure to the claim, with two exceptions. After an error that is not final,
+        // such as a timeout, the expansion may still succeed. `FailedPrecondition` only means that
+        // the driver cannot expand the volume while it is mounted.
         if failure.is_final() && failure.code() != Code::FailedPrecondition {
             let message = format!("failed to expand pvc with {failure}");
             let failed = Progress::Failed {
@@ -179,7 +181,7 @@ fn emit_event(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError
 }
 
 /// Returns the claim's capacity if another node has expanded the volume beyond `applied`, the size
-/// that this node has recorded.
+/// that this node has recorded. If no size is recorded, any capacity counts as larger.
 fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
     let claim = &volume.claimed.as_ref()?.claim;
     let is_shared = volume
@@ -215,8 +217,8 @@ pub(super) async fn expand_after_other_node(
             client.node_expand_volume(request)
         })
         .await;
-        // Like the kubelet, do not retry if the driver cannot expand this volume while it is
-        // mounted.
+        // Recording the size prevents further attempts. Like the kubelet, record it after a
+        // success, and also if the driver cannot expand this volume while it is mounted.
         let needs_no_retry = match &result {
             Ok(_) => true,
             Err(failure) => matches!(

@@ -54,8 +54,10 @@ impl Csi {
     }
 }
 
-/// Whether the volume is still published. A driver's volume counts only if it was published since
-/// the last boot.
+/// Whether the volume is still published. The node records a `VolumeUse` for each pod and target,
+/// and that record survives a reboot. So a volume of an external driver must also have been
+/// published since the last boot (`is_ready`). For the built-in NFS, CephFS and GlusterFS volumes
+/// (`SHARED_FS_DRIVER`), the record is enough.
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
     (csi.uses_of(uid).get(target))
         .is_some_and(|volume_use| csi.is_ready(volume_use) || volume_use.driver == SHARED_FS_DRIVER)
@@ -100,6 +102,7 @@ async fn reconcile(
     let is_this_volume = |name: &str| volume_use.names.iter().any(|own| own == name);
     for volume in volume::of_pod(pod, &objects, is_this_volume)? {
         let name = volume_use.unique_name();
+        // If another operation has the volume's lock, leave the work to a later round.
         let Ok(_guard) = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await else {
             break;
         };
@@ -120,7 +123,8 @@ async fn reconcile(
             }
         }
         expand::expand_if_pending(csi, pod, &volume, &driver, &features).await;
-        // Each node must expand a shared volume, even if another node has marked it as resized.
+        // If several nodes mount the volume, each of them must expand it. The first node already
+        // marks the claim as resized, so on the others the call above finds nothing pending.
         expand::expand_after_other_node(csi, pod, &volume, &driver, &features).await;
     }
     Ok(())

@@ -189,9 +189,10 @@ async fn write(csi: &Csi, node: &Node, unregistered: Unregistered) -> kube::Resu
     // entries in which they have changed, and a second patch adds those again.
     let mut kept = csi_node.spec.drivers.clone();
     kept.retain(|old| !wanted.iter().any(|new| changes_immutable_fields(old, new)));
-    for step in [kept, wanted] {
-        if csi_node.spec.drivers != step || csi_node.metadata.owner_references != owners {
-            csi_node.spec.drivers = step;
+    for entries_to_write in [kept, wanted] {
+        if csi_node.spec.drivers != entries_to_write || csi_node.metadata.owner_references != owners
+        {
+            csi_node.spec.drivers = entries_to_write;
             csi_node.metadata.owner_references.clone_from(&owners);
             let json = caravel_codec::to_value(&csi_node);
             let (params, patch) = (PatchParams::default(), Patch::Merge(&json));

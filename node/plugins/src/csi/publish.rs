@@ -79,6 +79,7 @@ fn is_usable(csi: &Csi, target: &Path, volume_use: &VolumeUse) -> bool {
     if volume_use.driver == SHARED_FS_DRIVER {
         return csi.is_ready(volume_use) && shared::is_usable(csi, target);
     }
+    // A driver need not mount anything, so a mount is required only if the setup ended with one.
     csi.is_ready(volume_use) && (!volume_use.mounted || is_mounted(target))
 }
 
@@ -110,6 +111,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     let spec = request::driver_spec(csi, &source.driver).await;
     let spec = spec.map_err(set_up_failed)?;
     check_lifecycle_mode(volume, &spec).map_err(set_up_failed)?;
+    // Only a volume from a PersistentVolumeClaim (`claimed`) is attached, never an inline one.
     let needs_attaching = volume.claimed.is_some() && spec.attach_required != Some(false);
     let target = volume.target_path(&csi.settings.kubelet_dir, uid);
     let mut volume_use = VolumeUse {
@@ -120,14 +122,15 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         ..VolumeUse::default()
     };
     let lock_name = volume_use.unique_name();
-    // Read the record only under the volume's lock, because another pod's teardown can change it.
-    // If that pod shares the volume, its teardown leaves the volume staged, and copies the staging
-    // path into this pod's `VolumeUse`. This pod's teardown then unstages the volume.
+    // Another pod that shares the volume may be torn down meanwhile. That teardown leaves the
+    // volume staged, and writes the staging path into this pod's `VolumeUse`, so that this pod
+    // unstages it later. To avoid losing that path, call `recorded` only under the volume's lock.
     let recorded = || {
         let mut copy_of_record = csi.uses_of(uid);
         copy_of_record.remove(&target)
     };
-    // Step 2. The wait does not hold the lock.
+    // Step 2. Recording the use lists the volume in the Node's `volumesInUse`. The wait does not
+    // hold the lock.
     if needs_attaching {
         let guard = csi.locks.lock(&lock_name).await;
         if recorded().is_none() {
@@ -207,8 +210,9 @@ fn check_lifecycle_mode(volume: &Volume, spec: &CSIDriverSpec) -> Result<(), Csi
 }
 
 /// Runs and records the steps of one volume's setup. Each step is recorded before the driver is
-/// called. The record is rolled back only if the driver has reported a definite failure and has
-/// mounted nothing. A timeout is not a definite failure.
+/// called, so that the teardown also undoes a step that was interrupted. The record is rolled back
+/// only if the driver has reported a definite failure and has mounted nothing. A timeout is not a
+/// definite failure.
 struct VolumeSetup<'a> {
     csi: &'a Csi,
     driver: &'a Driver,

@@ -95,7 +95,8 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         shared::mount(&share, &secret, target, &cgroup_parent, mounter)
     };
     run_with_timeout(csi, &target, mount).await?;
-    // A permanent refusal of `fsGroup`, as with `root_squash`, does not keep the pod from starting.
+    // Fail only if a retry could apply `fsGroup`. A server may refuse it permanently, as NFS does
+    // with `root_squash`, and the pod then starts without it.
     let needs_fs_group = is_exclusive(spec) && !volume.read_only;
     if needs_fs_group
         && let Err(error) = fs_group::apply(csi, pod, volume, &target).await
@@ -121,7 +122,8 @@ async fn wait_for_predecessors(
     volume_use: &VolumeUse,
 ) -> Result<(), CsiError> {
     for _ in 0..MAX_PREDECESSOR_POLLS {
-        // Find the other pods on this node that may still have a client for the volume.
+        // Find the other pods on this node that may still have a client for the volume. The
+        // target's parent is the client's own directory, so without it there is no client.
         let mut other_pods = csi.uses.lock().clone();
         other_pods.retain(|uid, uses| {
             let has_client = |(target, other): (&PathBuf, &VolumeUse)| {
@@ -129,13 +131,14 @@ async fn wait_for_predecessors(
             };
             uid != pod.metadata.uid() && uses.iter().any(has_client)
         });
-        // A pod that the node no longer knows counts as a predecessor.
-        let may_stay = |uid: &String| {
+        // The wait ends once none of those pods is a predecessor. A pod that the node no longer
+        // knows counts as a predecessor.
+        let is_no_predecessor = |uid: &String| {
             csi.pods
                 .by_uid(uid)
                 .is_some_and(|view| !is_predecessor(&view.pod, pod))
         };
-        if other_pods.keys().all(may_stay) {
+        if other_pods.keys().all(is_no_predecessor) {
             return Ok(());
         }
         tokio::time::sleep(PREDECESSOR_POLL).await;
@@ -143,8 +146,9 @@ async fn wait_for_predecessors(
     Err(CsiError::Predecessor)
 }
 
-/// Whether `pod` may be replacing `other`. After a forced deletion, the only sign is that their
-/// names are equal.
+/// Whether `pod` may be replacing `other`, because `other` is terminating, has finished, or has the
+/// same name. The name matters after a forced deletion, when the node's copy of `other` may show
+/// neither of the first two signs.
 fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
     other.metadata.deletion_timestamp.is_some()
         || caravel_pod::status::is_terminal(other)

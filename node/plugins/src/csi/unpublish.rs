@@ -57,10 +57,12 @@ impl Csi {
         let results = futures::future::join_all(teardowns).await;
         if uses.values().any(|volume_use| volume_use.attached) {
             // Update the Node's `volumesInUse`. If that fails, a background task normally repairs
-            // the list later. For a shared volume, retry here instead, before the pod is deleted.
-            // Otherwise the volume would stay listed if this node died before the repair. Fencing,
-            // which takes volumes away from a dead node, can free a volume only while its pod still
-            // exists.
+            // the list later.
+            //
+            // A shared volume cannot wait for that repair, because this node might die first. The
+            // cluster can take a volume away from a dead node only while the volume's pod exists.
+            // Once the pod is deleted, the volume would stay listed. So retry here, which delays
+            // the pod's deletion.
             let has_shared_volume = uses
                 .values()
                 .any(|volume_use| volume_use.driver == SHARED_FS_DRIVER);
@@ -76,14 +78,15 @@ impl Csi {
 }
 
 /// Undoes the setup of one volume, in reverse order, and skips the steps that were never recorded.
-/// `known` was read without the volume's lock, so it only identifies the volume.
+/// `use_before_lock` may be outdated, so it only identifies the volume. The current use is read
+/// again once the volume is locked.
 async fn tear_down_volume(
     csi: &Csi,
     uid: &str,
     target: &Path,
-    known: &VolumeUse,
+    use_before_lock: &VolumeUse,
 ) -> Result<(), CsiError> {
-    let _guard = csi.locks.lock(&known.unique_name()).await;
+    let _guard = csi.locks.lock(&use_before_lock.unique_name()).await;
     let Some(mut volume_use) = csi.uses_of(uid).remove(target) else {
         return Ok(());
     };
@@ -96,7 +99,7 @@ async fn tear_down_volume(
     // Remove the volume's usage statistics.
     csi.pods.report_volume(target, None);
     let location = |path: &Path| Location {
-        volume_id: known.handle.clone(),
+        volume_id: use_before_lock.handle.clone(),
         path: path.display().to_string(),
     };
     // 2. Unpublish the volume, and remove its mount point.
@@ -118,7 +121,7 @@ async fn tear_down_volume(
     }
     volume_use.published = false;
     save(&volume_use).await;
-    // 3. Unstage the volume, unless another pod's use takes that duty over.
+    // 3. Unstage the volume, unless it is still in use. In that case its last user unstages it.
     let is_transferred =
         volume_use.staged.is_some() && transfer_staging_path(csi, (uid, target), &volume_use);
     if !is_transferred && let Some(path) = &volume_use.staged {

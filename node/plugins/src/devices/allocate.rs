@@ -48,8 +48,8 @@ impl Devices {
                 source: Box::new(error),
             })?);
         }
-        // DRA drivers have already prepared their devices, and name them as devices of the
-        // Container Device Interface (CDI). `cdi::resolve` below turns such names into edits.
+        // DRA drivers have already prepared their devices. They return no edits, but Container
+        // Device Interface (CDI) names, which `cdi::resolve` below turns into edits.
         let claims = self.dra.of_container(pod, container)?.into_iter();
         let cdi = claims
             .flat_map(|claim| claim.devices)
@@ -68,6 +68,8 @@ impl Devices {
     }
 }
 
+/// Whether the container is an init container other than a sidecar. Such a container exits before
+/// the pod's later containers start, so they may reuse its devices.
 fn is_regular_init_container(pod: &Pod, container: &Container) -> bool {
     let mut inits = pod
         .spec
@@ -93,13 +95,14 @@ async fn allocate_resource(
     let _guard = devices.allocating.lock(&resource).await;
     let connected = connected_plugin(devices, &resource);
     let (old, others) = own_and_other_allocations(devices, &new);
-    // Step 1. A restarted container needs its plugin only if that requires `PreStartContainer`.
-    if let Some(current) = old.as_ref().filter(|old| old.boot == new.boot) {
-        if current.pre_start {
+    // Step 1. The container is restarting, and its edits are on record. So the plugin has to be
+    // connected only if it asked for a `PreStartContainer` call before each start.
+    if let Some(of_this_boot) = old.as_ref().filter(|old| old.boot == new.boot) {
+        if of_this_boot.pre_start {
             let (plugin, _) = connected.ok_or(DeviceError::NotRegistered)?;
-            pre_start(&plugin, &current.ids).await?;
+            pre_start(&plugin, &of_this_boot.ids).await?;
         }
-        return Ok(current.edits.clone());
+        return Ok(of_this_boot.edits.clone());
     }
     // Step 2.
     let (plugin, healthy) = connected.ok_or(DeviceError::NotRegistered)?;
@@ -211,8 +214,8 @@ fn candidates(
     let mut reused = Vec::new();
     let own = old.iter().flat_map(|old| &old.ids);
     reused.extend(own.filter_map(|id| healthy.take(id)));
-    // Remove the taken devices first, because another container of this pod may already reuse an
-    // init container's device.
+    // Another container of this pod may already reuse an init container's device. Removing the
+    // taken devices from `healthy` here keeps such a device from being reused a second time below.
     for id in taken.iter().flat_map(|other| &other.ids) {
         healthy.remove(id);
     }

@@ -65,8 +65,8 @@ pub(crate) async fn connect(
 }
 
 fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
-    // Use the API's rule for extended resource names: a quota must be able to name the resource
-    // with the prefix `requests.`. `qualified_name` returns the problems of a name.
+    // Use the API's rule for extended resource names. A ResourceQuota refers to the resource as
+    // `requests.NAME`, so that name must be valid too. `qualified_name` lists a name's problems.
     let is_extended = resource.contains('/')
         && !resource.contains("kubernetes.io/")
         && !resource.starts_with("requests.")
