@@ -52,9 +52,9 @@ pub enum Message {
 
 /// The helper's entry point. Call it before the program starts any thread.
 ///
-/// `args` follow the word `exec-helper`: the container's directory, the file with the OCI process, and the mode. The mode is `tty`,
-/// `streams`, or `probe`, which is like `streams`, except that the process's children are killed
-/// along with the process.
+/// `args` follow the word `exec-helper`: the container's directory, the file with the OCI process,
+/// and the mode. The mode is `tty`, `streams` or `probe`. `probe` is for exec probes and hooks. It
+/// is like `streams`, except that the process's children are killed along with the process.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [dir, process_file, mode] = args.as_slice() else {
@@ -148,6 +148,7 @@ fn prepare_process(
             .linux()
             .as_ref()
             .and_then(|linux| linux.seccomp().clone()),
+        // A probe adopts its orphaned descendants, so that they can be found and killed.
         subreaper,
     };
     // The executor drops the capabilities instead, in the right order with the seccomp filter.
@@ -273,16 +274,19 @@ impl ProcessIo {
 /// Runs the process that `process_file` describes, and returns its exit code.
 fn run(dir: &Path, process_file: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
     let is_probe = mode == "probe";
+    // Do not pass the daemon's umask and session keyring on to the process.
     confinement::leave_daemon_session();
     // libcontainer fails on mounts whose paths are not UTF-8.
     crate::host::mount_table::hide_undecodable()
         .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
+    // The runtime starts the process detached. Adopt it, so that `reap` can get its exit code.
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
     let mut received = ReceivedStreams::receive(control)?;
 
     // The lock keeps the container from being removed until the process has started.
     let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
+    // The inputs of the container's supervising process name the pod's sandbox and the cgroup.
     let shim_inputs: Option<ShimInputs> = read_json(&dir.join(paths::SHIM_INPUTS)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
     // The file needs no preparation if an external OCI runtime, such as crun, runs the container.
@@ -373,8 +377,8 @@ fn read_end(write_end: &OwnedFd) -> Option<OwnedFd> {
 }
 
 /// Waits until the process has exited and no other process holds its `outputs` open. Returns false
-/// if the daemon closes the socket first. The process is not reaped, so that its PID still
-/// identifies its session.
+/// if the daemon closes the socket first. The process is not reaped: `children::kill` finds its
+/// children by their session ID, which is this PID, so the PID must not be reused yet.
 fn wait_until_finished(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
     let Ok(pidfd) = pidfd_open(pid.as_raw()) else {
         return true;

@@ -31,14 +31,14 @@ use crate::state::{Sandbox, UserNamespace};
 /// Where sources are staged. Every machine has this directory, and any user can reach it. The shim
 /// mounts a tmpfs over it, which is visible only in the shim's mount namespace.
 const STAGING_DIRECTORY: &str = "/dev/shm";
-/// Where the container's root is staged. Every machine has this directory, which matters because
-/// `runc exec` needs the path to exist outside the shim's namespace too. The path must not be a
-/// prefix of a mount's target, as `/dev` is of `/dev/pts`. Otherwise runc would assume that the
-/// target already includes the path of the root.
+/// Where the container's root is staged. `runc exec` needs the path to exist outside the shim's
+/// namespace too, and every machine has this directory. `/dev` would not work: given a root at
+/// `/dev` and a mount target `/dev/pts`, runc would take the target for a path that already starts
+/// with the root. So no mount target may start with this path.
 const STAGED_ROOT: &str = "/sys/block";
 /// An omitted argument of `mount`.
 const NONE: Option<&str> = None;
-/// The `user_namespace` of [`set_attributes`], for attributes other than an ID mapping.
+/// Passed as `user_namespace` to [`set_attributes`] when no ID mapping is being set.
 const NO_USER_NAMESPACE: i32 = 0;
 /// The `depth` of [`set_attributes`] that leaves submounts unchanged.
 const TOP_MOUNT_ONLY: u32 = 0;
@@ -88,8 +88,9 @@ impl IdMapper {
         Ok(())
     }
 
-    /// Stages the sources of the mounts, and returns a copy of the OCI specification that refers to
-    /// the staged paths.
+    /// Stages the sources of the mounts, and returns a copy of `oci`, the OCI specification, that
+    /// refers to the staged paths. `spec` is Caravel's own description of the container. `rootfs`
+    /// is the container's mounted root, and `upper` is that overlay's writable layer.
     pub fn stage(
         &self,
         oci: &Spec,
@@ -268,7 +269,7 @@ fn move_restrictions_to_tree(bind: &mut Mount, tree: &OwnedFd) -> io::Result<()>
 }
 
 /// Adds the files of the namespaces that the container joins to `trees`, and points the
-/// specification at their staged paths.
+/// specification at their staged paths. Files below `/proc` are used where they are.
 fn clone_namespace_files(linux_section: &mut Linux, trees: &mut PendingTrees) -> io::Result<()> {
     for namespace in linux_section.namespaces_mut().iter_mut().flatten() {
         if let Some(path) = namespace.path().clone()

@@ -1,7 +1,8 @@
 //! Sets up an image's `VOLUME`s, which `spec.writable` lists. They are directories on the node's
 //! disk that start with the image's content and are deleted with the container.
 //!
-//! They are outside the container's overlay, so they can hold another overlay's upper layer, as `docker:dind` and BuildKit need.
+//! The volumes are outside the container's overlay file system. `docker:dind` and BuildKit need
+//! that, because they mount overlays of their own, whose upper layer cannot be on an overlay.
 //!
 //! `targets` selects the volumes' directories. For each of them, `mount` has a `Copier` copy the
 //! content out of the image, and adds a bind mount of the copy. A volume that cannot be copied
@@ -288,6 +289,7 @@ mod tests {
             (&["/link"], &[], &["/real"]),
             (&["/link"], &["/real"], &[]),
             (&["/real"], &["/link"], &[]),
+            // The root, a file, and a path below a kernel mount cannot be volumes.
             (&["/", "/..", "/file", "/sys/fs/cgroup"], &[], &[]),
         ] {
             let found = targets(&spec(volumes, mounts), root.path()).unwrap();

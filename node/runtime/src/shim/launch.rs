@@ -94,6 +94,7 @@ pub fn launch(
     sandbox: &Sandbox,
     group: &str,
 ) -> Result<Launched, Failure> {
+    // The container must not inherit the daemon's umask and session keyring.
     confinement::leave_daemon_session();
     // Step 1: the root file system and the mount points.
     prepare_mount_namespace(&spec.mounts)?;
@@ -130,6 +131,8 @@ pub fn launch(
         (oci.save(dir.join("config.json")))
             .map_err(|error| format!("failed to write the bundle: {error}"))
     };
+    // In a user namespace, the container cannot reach the node's directories. So `stage` mounts
+    // each source at a temporary path that the container can reach, and the bundle names that path.
     match &mapper {
         Some(mapper) => {
             let staged = mapper.stage(&oci, (spec, sandbox), &rootfs, &layer.join("upper"));
@@ -167,7 +170,8 @@ pub fn launch(
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
-    // Identify the process before it starts, because until then it cannot have been reaped.
+    // Identify the process now, while it still waits. Once started, it could exit and be reaped at
+    // any time, and its PID would no longer identify it.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
 
     // Step 4: the memory limits and the pod's deadline.
@@ -466,9 +470,9 @@ fn prepare_working_directory(
     let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
     match mount_points::make_working_directory(rootfs, &mounts, cwd) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // libcontainer changes directory as root, and root may not enter this directory.
-            // `CommandExecutor` enters it just before the command runs, as the container's user
-            // instead.
+            // Root has no access to this directory, so libcontainer, which changes directory as
+            // root, would fail. Give libcontainer `/` instead. `CommandExecutor` then enters the
+            // real directory as the container's user, just before the command runs.
             if sandbox.spec.runtime.is_none()
                 && let Some(process) = oci.process_mut()
             {
@@ -485,7 +489,8 @@ fn prepare_working_directory(
     }
 }
 
-/// Mounts the container's overlay. The mount options are limited to one page, so short symlinks replace the layers' many long paths.
+/// Mounts the container's overlay. The mount options are limited to one page, so short symlinks
+/// replace the layers' many long paths.
 ///
 /// The symlinks are in `<dir>/l`, which is the current directory during the mount. An image with
 /// three layers gets the options `lowerdir=0:1:2,upperdir=u,workdir=w`. With a user namespace, `0`,
@@ -518,7 +523,8 @@ pub(super) fn mount_root(
     link("w", &layer.join("work"))?;
     std::env::set_current_dir(&links)?;
     let data = format!("lowerdir={},upperdir=u,workdir=w", names.join(":"));
-    // `volatile` skips syncs, which is safe because a writable layer is never used after a crash of the machine.
+    // `volatile` skips syncs, which is safe because a writable layer is never used after a crash of
+    // the machine. If the kernel refuses that option, mount without it.
     let result = overlay(rootfs, &format!("{data},volatile")).or_else(|_| overlay(rootfs, &data));
     std::env::set_current_dir("/")?;
     result

@@ -138,12 +138,12 @@ impl<'a> View<'a> {
             .mounts
             .iter()
             .rfind(|mount| path.starts_with(&mount.target));
-        let (root, top) = match mount {
+        let (root, mounted_at) = match mount {
             Some(mount) => (&*mount.source, &*mount.target),
             None if KERNEL_MOUNTS.iter().any(|top| path.starts_with(top)) => return None,
             None => (self.rootfs, Path::new("/")),
         };
-        let rest = path.strip_prefix(top).ok()?;
+        let rest = path.strip_prefix(mounted_at).ok()?;
         Some(Location { mount, root, rest })
     }
 

@@ -41,8 +41,9 @@ const CLIENT_BUFFER: usize = 256 * 1024;
 /// After the container exits, each client's buffer may grow by this many bytes. The container's
 /// pipes hold less, so they can be drained even if no client reads.
 const EXTRA_BUFFER_AFTER_EXIT: usize = 4 * 1024 * 1024;
-/// How long a client may read nothing before it is disconnected. With large socket buffers, even a slow reader can appear stalled for
-/// minutes.
+/// How long a client may read nothing before it is disconnected. It is long because the shim sees
+/// progress only when the socket accepts more bytes. With large buffers and a slow reader, that can
+/// take minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// While more than this many bytes wait for the container's stdin, the shim stops reading from
 /// clients.
@@ -57,6 +58,7 @@ struct Client {
     stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
+    /// Whether the client gets the container's output.
     attached: bool,
     /// Whether the client may write to the container's stdin.
     may_write_stdin: bool,
@@ -74,6 +76,7 @@ pub struct Relay {
     /// The PID and start time of the container's first process.
     started: Started,
     streams: Streams,
+    /// Reports SIGCHLD.
     signals: SignalFd,
     listener: UnixListener,
     log: Log,
@@ -193,6 +196,7 @@ impl Relay {
         // Save the exit status twice: where it survives a reboot, and in the shim's directory.
         super::record_exit(&self.dir, &exit);
         let _ = write_atomic(&self.dir.join(paths::EXIT), &text);
+        // For each client with unread output, fork a child that sends it, so the shim can exit.
         for client in self
             .clients
             .into_iter()
@@ -527,7 +531,7 @@ impl Relay {
     }
 }
 
-/// The owner of a polled descriptor.
+/// Identifies a polled descriptor, so that `handle_event` knows how to handle its events.
 #[derive(Clone, Copy)]
 enum Watch {
     Signals,

@@ -82,7 +82,8 @@ fn is_nearly_full(path: &Path) -> bool {
     lacks_blocks || lacks_inodes
 }
 
-/// The directories of earlier trials whose process was killed.
+/// The directories of earlier trials whose process was killed. A directory with this process's own
+/// ID is one of them, because this trial has not created its directory yet.
 fn leftovers(parent: &Path) -> Vec<String> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -150,6 +151,7 @@ fn attempt(
     let sandbox = sandbox::create(&run.join("sandbox"), pod, hierarchy, cgroup)
         .map_err(|error| TrialError::Sandbox(error.to_string()))?;
     let failed = |error: nix::Error| TrialError::Start(error.to_string());
+    // Adopt the container's process when its parent exits, so that `waitpid` can wait for it.
     nix::sys::prctl::set_child_subreaper(true).map_err(failed)?;
     let container_cgroup = format!("{}/trial", sandbox.cgroup);
     let launched = launch::launch(

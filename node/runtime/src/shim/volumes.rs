@@ -5,7 +5,7 @@
 //! afterwards. For a device that belongs at `/data/disk`:
 //!
 //! ```text
-//! relocate_devices   renames the device to /dev/.device-0, and adds /dev/null at /data/disk
+//! relocate_devices   renames the device to /dev/.device-0, and adds a placeholder at /data/disk
 //! libcontainer       creates /dev/.device-0, and the mount point /data/disk
 //! finish_mounts      mounts /dev/.device-0 at /data/disk, and deletes /dev/.device-0
 //! ```

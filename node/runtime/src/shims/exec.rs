@@ -64,7 +64,8 @@ impl Helper {
         Ok((serde_json::from_slice(&bytes)?, received_fds.pop()))
     }
 
-    /// Waits for the command's exit code. `running` is dropped as soon as the command has exited.
+    /// Waits for the command's exit code. Then it drops `running`, which tells the terminal's
+    /// reader that the command has exited.
     async fn wait_for_exit(
         mut self,
         id: String,
