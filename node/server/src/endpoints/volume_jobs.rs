@@ -98,6 +98,7 @@ async fn start(
     )
     .await??;
     let job: Job = serde_json::from_slice(&line)?;
+    // The leader dials a node by its address, which may now belong to another node: this one.
     if job.node != state.node {
         return Err(io::Error::other(format!(
             "its address belongs to the node {}",

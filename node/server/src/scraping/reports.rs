@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 /// The node monitors load for this long after the last poll began. A leader election takes less
-/// time.
+/// time, so monitoring continues through a change of leader.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -70,6 +70,7 @@ struct ScrapeJob {
 }
 
 struct Finished {
+    /// The job's key from [`list_jobs`]: the pod's UID and the target's URL.
     key: String,
     job: ScrapeJob,
     result: Result<(), ScrapeError>,
@@ -93,8 +94,8 @@ impl Scraper {
             }
             // The supervisor reports this loop as stalled if the guard is held for too long.
             let _stall_guard = caravel_supervisor::busy();
-            // Scrape only while the leader keeps requesting samples. The node's Ingress proxy is
-            // sampled then too.
+            // Samples are useful only if the leader fetches them. So the pods and the node's
+            // Ingress proxy are sampled only while the leader has made a recent request.
             let jobs = if recorder.is_wanted() {
                 recorder.sample_proxy(ingress::PERIOD).await;
                 list_jobs(self.pods.list(), &recorder.monitored.lock())
@@ -103,6 +104,7 @@ impl Scraper {
             };
             recorder.prune(|key| jobs.contains_key(key));
             tokens.retain(|key, _| jobs.contains_key(key));
+            // Start the scrapes that are due, as far as `MAX_CONCURRENT` allows.
             let namespaces = jobs
                 .iter()
                 .map(|(key, job)| (key, job.view.pod.metadata.namespace()));
@@ -150,8 +152,8 @@ impl Scraper {
     ) -> Result<(), ScrapeError> {
         let pod = &job.view.pod;
         let target = job.target.clone()?;
-        let settings = job.monitored.clone().unwrap_or_default();
-        let fetched = fetch(&target, &settings, token).await?;
+        let monitor_settings = job.monitored.clone().unwrap_or_default();
+        let fetched = fetch(&target, &monitor_settings, token).await?;
         let source = PageIdentity {
             key: key.to_owned(),
             namespace: pod.metadata.namespace().to_owned(),
@@ -182,10 +184,13 @@ impl Scraper {
     }
 }
 
-/// Returns a job for each target, keyed by the pod's UID and the URL. A target that both
-/// annotations and a monitor select is scraped only once, because sums would otherwise count its
-/// series twice.
-fn list_jobs(pods: Vec<Arc<PodView>>, endpoints: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
+/// Returns a job for each target, keyed by the pod's UID and the URL. If both annotations and a
+/// monitor select a target, the monitor's job replaces the other one. Scraping the target twice
+/// would make sums count its series twice.
+fn list_jobs(
+    pods: Vec<Arc<PodView>>,
+    monitor_endpoints: &[Arc<Monitored>],
+) -> BTreeMap<String, ScrapeJob> {
     let mut jobs = BTreeMap::new();
     for view in pods {
         let mut add = |target: Result<Target, Refusal>, monitored: Option<Arc<Monitored>>| {
@@ -201,7 +206,7 @@ fn list_jobs(pods: Vec<Arc<PodView>>, endpoints: &[Arc<Monitored>]) -> BTreeMap<
             add(annotated, None);
         }
         let Some(ip) = view.ip else { continue };
-        for endpoint in endpoints {
+        for endpoint in monitor_endpoints {
             if endpoint.pod_uid == view.uid
                 && let Some(target) = Target::monitored(endpoint, ip)
             {

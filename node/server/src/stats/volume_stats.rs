@@ -46,8 +46,8 @@ pub(crate) async fn metrics(state: &State) -> String {
 /// Returns the usage of every pod's PersistentVolumeClaims, by mount path. A volume that does not
 /// respond in time is omitted.
 pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
-    // Only one request measures at a time. A second would skip the volumes that the first is
-    // measuring.
+    // Only one request measures at a time. `measure` returns `None` for a volume that is already
+    // being measured, so a concurrent request would omit that volume.
     let _guard = state.measuring_claims.lock().await;
     let pods = &state.pods;
     let paths = BTreeSet::from_iter(claim_mounts(pods).into_iter().map(|(_, path)| path));
