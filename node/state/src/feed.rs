@@ -26,7 +26,8 @@ mod outage;
 use grace::Grace;
 use outage::Outage;
 
-/// A node that uses watches tries the feed again after a random delay between this period and twice this period.
+/// A node that uses watches tries the feed again after a random delay between this period and twice
+/// this period.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 fn probe_delay() -> Duration {
@@ -45,7 +46,8 @@ pub struct NodeFeed {
     state: watch::Sender<FeedState>,
 }
 
-/// Marks the feed as stopped when dropped, so that the relays do not keep serving the last table after a panic.
+/// Marks the feed as stopped when dropped. Otherwise, after a panic, `relay_component` would keep
+/// serving the last table to the node's DNS server and Ingress proxy.
 struct StopOnDrop<'a>(&'a watch::Sender<FeedState>);
 
 impl Drop for StopOnDrop<'_> {
@@ -104,8 +106,9 @@ impl NodeFeed {
                 tracing::info!(%error, "the node feed is unavailable: watching Services, EndpointSlices and Nodes");
             }
             self.state.send_replace(FeedState::Unavailable);
-            // The watches stop before the feed is resumed, so that the feed's first table is not
-            // older than the last event of a watch.
+            // The watches may have delivered events that are newer than the snapshot from `probe`.
+            // Publishing that snapshot would undo those events. So the watches stop here, and
+            // `follow` publishes nothing until it has fetched the changes since the snapshot.
             tokio::select! {
                 biased;
                 table = Box::pin(self.probe()), if !self.is_offline => probed = Some(table),
@@ -129,14 +132,15 @@ impl NodeFeed {
     }
 
     /// Follows the feed and updates the stores, until an error occurs that retrying will not fix.
-    /// `table`, if given, is a snapshot to resume from. The stores do not have that snapshot yet.
-    async fn follow(&self, mut table: Option<Table>) -> FeedError {
-        let mut follower = Follower::since(table.as_ref().map_or(0, |table| table.revision));
-        // The table that the stores have now. It can differ from the server's `table` for a short
-        // time after an outage, when `grace` keeps the last endpoints of a Service ready although
-        // the server has marked them as not ready.
+    /// `server_table`, if given, is a snapshot to resume from, which the stores do not have yet.
+    async fn follow(&self, mut server_table: Option<Table>) -> FeedError {
+        let mut follower = Follower::since(server_table.as_ref().map_or(0, |table| table.revision));
+        // The table that the stores have now, which normally equals `server_table`. But after a
+        // partition, the server may list all endpoints of a Service as not ready although they
+        // still work. `grace` then keeps them ready in the published table for a short time.
         let mut published = None;
         let mut grace = Grace::default();
+        // Counts the list requests that succeed while the feed keeps failing.
         let mut outage = Outage::default();
         loop {
             let batch = match follower.next(&self.api.client()).await {
@@ -156,7 +160,7 @@ impl NodeFeed {
                 }
             };
             outage = Outage::default();
-            let apply = || match table.clone().unwrap_or_default().apply(&batch) {
+            let apply = || match server_table.clone().unwrap_or_default().apply(&batch) {
                 Ok(next) => {
                     let amended = grace.amend(published.as_ref(), &next, Instant::now());
                     self.publish(published.as_ref(), &amended);
@@ -166,24 +170,25 @@ impl NodeFeed {
                 Err(error) => Err(error),
             };
             match caravel_host::blocking(apply) {
-                Ok(next) => table = Some(next),
+                Ok(next) => server_table = Some(next),
                 // Even a snapshot cannot be applied, so requesting another would not help.
-                Err(error) if table.is_none() => return error,
+                Err(error) if server_table.is_none() => return error,
                 // The batch is malformed, or the result differs from the server's table.
                 Err(error) => {
                     tracing::info!(%error, "requesting a snapshot of the node feed");
                     follower.reset();
-                    table = None;
+                    server_table = None;
                 }
             }
         }
     }
 
-    /// Publishes `table` to the relays, and applies its differences from `earlier` to the stores.
-    fn publish(&self, earlier: Option<&Table>, table: &Table) {
+    /// Hands `table` to `relay_component`, and applies its differences from `last_published` to the
+    /// stores.
+    fn publish(&self, last_published: Option<&Table>, table: &Table) {
         self.state.send_replace(FeedState::Synced(table.clone()));
         for kind in Kind::ALL {
-            for event in events_between(earlier, table, kind) {
+            for event in events_between(last_published, table, kind) {
                 match Update::decode(kind, event) {
                     Some(Update::Service(event)) => self.services.apply(&event),
                     Some(Update::Slice(event)) => self.slices.apply(&event),

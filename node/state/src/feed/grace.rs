@@ -1,4 +1,5 @@
-//! Keeps routing to a Service's last endpoints for a short time after this node has reconnected to the API servers.
+//! Keeps routing to a Service's last endpoints for a short time after this node has reconnected to
+//! the API servers.
 //!
 //! During a partition, the control plane marks the pods of unreachable nodes as not ready. When the
 //! partition heals, the first node to reconnect would stop routing to the other nodes' pods,
@@ -39,8 +40,8 @@ pub(super) struct Grace {
 }
 
 impl Grace {
-    /// Returns the table to route by after a batch. `routed` is the table in use so far, and
-    /// `table` is the one from the server. For a slice with the single endpoint `a`:
+    /// Returns the table to route by after a batch. `routed` is the table in use so far. A slice is
+    /// *held* while the node keeps its old endpoints. For a slice with the single endpoint `a`:
     ///
     /// ```text
     /// second   the server says   the node routes by
@@ -49,7 +50,7 @@ impl Grace {
     ///     70   a is not ready    a is ready       and likewise at 80
     ///     90   a is not ready    a is not ready   PERIOD has passed
     /// ```
-    pub fn amend(&mut self, routed: Option<&Table>, table: &Table, now: Instant) -> Table {
+    pub fn amend(&mut self, routed: Option<&Table>, from_server: &Table, now: Instant) -> Table {
         let previous_batch = self.last_batch.replace(now);
         let ends_outage = previous_batch.is_some_and(|last| now > last + HEARTBEAT + BACKLOG);
         if ends_outage {
@@ -60,7 +61,8 @@ impl Grace {
         }
         // The loop below fills `self.held` again, with the slices that still need to be held.
         let held_so_far = std::mem::take(&mut self.held);
-        // Forget the outage after `PERIOD`, or already after `BACKLOG` if no slice is held.
+        // Held slices need the outage for all of `PERIOD`. If no slice is held, the outage matters
+        // only while changes that were queued during it may still arrive.
         let lifetime = if held_so_far.is_empty() {
             BACKLOG
         } else {
@@ -71,11 +73,11 @@ impl Grace {
         {
             self.outage = None;
         }
-        let mut amended = table.clone();
+        let mut amended = from_server.clone();
         let Some(outage) = &self.outage else {
             return amended;
         };
-        for (key, old, new) in table
+        for (key, old, new) in from_server
             .section(Kind::EndpointSlice)
             .changes_since(outage.table.section(Kind::EndpointSlice))
         {
@@ -83,7 +85,8 @@ impl Grace {
             let (Some(old), Some(new)) = (old, new) else {
                 continue;
             };
-            // A slice can begin to be held only within `BACKLOG` of the outage's end.
+            // A change that arrives later than `BACKLOG` happened after the outage, and is
+            // believed. From then on, only a slice that is already held can stay held.
             let may_hold = now < outage.ended + BACKLOG || held_so_far.contains(key);
             if may_hold && let Some(slice) = restore(old, new) {
                 let revision = 0;
