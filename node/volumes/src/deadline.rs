@@ -74,7 +74,7 @@ enum State {
     Done(Result<(), Cause>, Instant),
 }
 
-// `PerHost` is like `LazyLock`, except that each host of a simulation has its own value.
+// `PerHost` is like `LazyLock`, except that each machine that a test simulates has its own value.
 static OPERATIONS: PerHost<Mutex<BTreeMap<Key, State>>> = PerHost::new(Mutex::default);
 /// Wakes the callers of [`run`] when an operation finishes.
 static FINISHED: PerHost<Condvar> = PerHost::new(Condvar::new);

@@ -150,6 +150,8 @@ fn setup_volume(
     create(&dir)?;
     // Secrets and tokens must not be written to disk.
     if volume.secret.is_some() || volume.projected.is_some() {
+        // The tmpfs is as large as the pod's memory limit, within fixed bounds. The upper bound has
+        // room for the old and the new files during an update.
         let bytes = memory::of_pod(pod, facts)
             .unwrap_or(0)
             .clamp(MIN_SECRET_BYTES, 2 * MAX_BYTES);
@@ -209,6 +211,7 @@ fn empty_dir(
         match huge_pages::page_size(pod, medium) {
             Ok(bytes) => Some(bytes),
             Err(why) if is_first_setup => return Err(Cause::Field(why)),
+            // The volume already exists, so it stays as it is, without a new mount.
             Err(_) => None,
         }
     } else {
@@ -219,13 +222,14 @@ fn empty_dir(
     if is_first_setup && !needs_mount {
         return create_on_disk(dir, source, group);
     }
-    // After a reboot the directory still exists but is not a mount point, so its mount will be new.
+    // A new mount needs its mode and group. A mount is new at the first setup, and also after a
+    // reboot, which leaves the directory but not the mount.
     let is_mount_point = || {
         mounter
             .mount_points_below(dir)
             .is_ok_and(|all| all.iter().any(|path| path == dir))
     };
-    let is_new = is_first_setup || (needs_mount && !is_mount_point());
+    let is_new_mount = is_first_setup || (needs_mount && !is_mount_point());
     create(dir)?;
     if let Some(bytes) = hugetlbfs_page_size {
         let file_system = FileSystem {
@@ -242,7 +246,7 @@ fn empty_dir(
             .tmpfs(dir, bytes)
             .map_err(io("mount tmpfs on", dir))?;
     }
-    if is_new {
+    if is_new_mount {
         set_mode_and_group(dir, source, group)?;
     }
     Ok(())
@@ -349,6 +353,7 @@ mod tests {
             first["conf"],
             pod_dir.join("volumes/kubernetes.io~configmap/conf")
         );
+        // `fast` has its `sizeLimit`. No memory limit is known, so `keys` has `MIN_SECRET_BYTES`.
         assert_eq!(
             mounter.mounts().values().cloned().collect::<Vec<_>>(),
             ["tmpfs size=1048576", "tmpfs size=16777216"]
@@ -519,7 +524,8 @@ mod tests {
             ..Facts::default()
         };
         // The pod's memory limit, the emptyDir's `sizeLimit`, and the tmpfs sizes of the two
-        // volumes in MiB. A limit of 0 means none.
+        // volumes in MiB. A limit of 0 means none. The emptyDir gets the least of both limits and
+        // the node's 1024 MiB. The Secret gets the pod's limit, kept between 16 and 256 MiB.
         for (limit, size_limit, empty_dir, secret) in [
             ("0", "0", 1024, 256),
             ("64Mi", "0", 64, 64),

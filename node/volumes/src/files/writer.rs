@@ -262,6 +262,7 @@ mod tests {
     #[test]
     fn a_failed_update_leaves_nothing_behind() {
         let dir = tempfile::tempdir().unwrap();
+        // The write fails because `a` cannot be both a file and a directory.
         assert!(write(dir.path(), &files(&[("a", "1"), ("a/b", "2")]), None).is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
@@ -274,6 +275,7 @@ mod tests {
         write(dir.path(), &files(&[("sub/b", "2")]), Some(group)).unwrap();
         for name in [".", DATA, "sub"] {
             let mode = fs::metadata(dir.path().join(name)).unwrap().mode();
+            // The setgid bit is set, and the group may list and enter the directory.
             assert_eq!(mode & 0o2050, 0o2050, "{name}");
         }
     }

@@ -264,6 +264,7 @@ mod tests {
         );
         assert_eq!(all[0].source, "files:/data");
         assert_eq!(all[0].flags, MsFlags::MS_RDONLY);
+        // A bare 4 tries each minor version. `retry` and `bg` are for `mount.nfs`, and are dropped.
         assert_eq!(mounts_for(&["nfsvers=4", "retry=2"]), all[..3]);
         let one = mounts_for(&["nfsvers=4.1,hard", "noatime", "bg"]);
         assert_eq!(one.len(), 1);

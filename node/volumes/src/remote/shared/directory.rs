@@ -19,7 +19,7 @@ use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::Mounter;
 
 /// The path, relative to the kubelet's directory, that holds the clients' homes as
-/// `<queue>/<volume>`. The changes of one kind on one share form a queue.
+/// `<queue>/<volume>`. Each share has two queues: one for creations and one for deletions.
 const QUEUES: &str = "plugins/caravel.io~shared-fs";
 /// The most changes of one queue that run at a time. [`deadline::poll`] applies this limit to the
 /// homes that have the same parent directory.
