@@ -4,7 +4,8 @@
 //! A *route* is a way to reach a peer: directly at an endpoint, or through one relay node. A
 //! peer's *path* is the route in use.
 //!
-//! The pings also keep a NAT's mapping open, and reveal that mapping to the peer. So a direct path
+//! A node behind a NAT cannot be reached until it sends something. Its pings open a mapping in the
+//! NAT and keep it open, and the peer answers to the address from which they came. So a direct path
 //! works if just one of the two nodes is reachable.
 //!
 //! ```text
@@ -71,7 +72,7 @@ struct Peer {
     own_epoch: u64,
     /// The peer's epoch, or 0 until it has answered.
     epoch: u64,
-    /// The timestamp in the peer's latest ping.
+    /// The timestamp in the peer's latest ping. A ping with an earlier timestamp may be a replay.
     latest_ping: u64,
     /// A pong may change `epoch` only if its ping was sent at this time or later, in milliseconds
     /// since this process started. That excludes late pongs of the peer's former process.
@@ -131,6 +132,7 @@ impl Mesh {
             };
             if peer.path.endpoints != config.endpoints {
                 peer.path.endpoints = config.endpoints.clone();
+                // `verified` has the endpoints at which the peer has answered.
                 (peer.path.verified).retain(|endpoint| config.endpoints.contains(endpoint));
                 // Ping the new endpoints at once.
                 peer.path.due = Duration::ZERO;
@@ -186,8 +188,9 @@ impl Mesh {
                 // The list of relays is computed at most once for each tick.
                 let relays = cached_relays.get_or_insert_with(|| self.relays());
                 let candidates = best_and_one_other(relays, rotation);
-                // A doubtful path tries any relay. A working path gets here only if its relay is an
-                // ordinary node, and it tries only control-plane nodes, which are preferred.
+                // Relays are tried in two cases. If the path is doubtful, any relay will do. If the
+                // path works but is relayed by an ordinary node, only a server (a control-plane
+                // node) would be a better relay. A peer is never its own relay.
                 let tried =
                     candidates.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
                 routes.extend(tried.copied().map(Route::Relayed));
@@ -206,6 +209,7 @@ impl Mesh {
     fn relays(&self) -> Vec<Relay> {
         let relay = |(id, peer): (&NodeId, &Peer)| match peer.path.active? {
             Route::Direct(endpoint) if !peer.path.is_doubtful() => {
+                // A peer that answers from an address that it does not publish is behind a NAT.
                 let is_behind_nat = !peer.path.endpoints.contains(&endpoint.remote);
                 // This is the sort key, in which `false` comes first.
                 Some((!peer.config.is_server, is_behind_nat, *id))

@@ -70,9 +70,9 @@ impl Service {
         spawn::thread("transmit", &failure_sender, move || {
             shared.device.transmit(&shared.underlay)
         })?;
-        let (mut version, mut reported) = (None, None);
+        let (mut config_version, mut reported_status) = (None, None);
         for tick in 0_u64.. {
-            match read_if_changed(config_file, &mut version) {
+            match read_if_changed(config_file, &mut config_version) {
                 Ok(Some(config)) if config.equals_except_peers(&service.config) => {
                     service.configure(&config)?
                 }
@@ -92,7 +92,7 @@ impl Service {
                 tracing::warn!(%error, "cannot check WireGuard's peers");
             }
             if tick.is_multiple_of(TICKS_PER_REPORT)
-                && let Err(error) = service.report(status_file, &mut reported)
+                && let Err(error) = service.report(status_file, &mut reported_status)
             {
                 tracing::warn!(%error, "the paths are not reported");
             }
@@ -105,8 +105,8 @@ impl Service {
     }
 
     fn configure(&self, config: &Config) -> io::Result<()> {
-        // The lock is held throughout, so that no peer is rerouted before the device knows that
-        // peer.
+        // Once the mesh has a new peer, another thread may find a path to the peer and pass that
+        // path to the device. Hold the mesh's lock until the device has the peer too.
         let mut mesh = self.underlay.mesh.write();
         self.device.configure(&mesh.configure(&config.peers))
     }
@@ -123,6 +123,8 @@ impl Service {
         Ok(())
     }
 
+    /// Carries out the mesh's decisions. A [`Hop`] is the address at which a peer is reached, which
+    /// is either the peer's own or that of a relaying node.
     fn apply(&self, effects: Vec<Effect>) {
         for effect in effects {
             let result = match effect {
@@ -174,8 +176,10 @@ impl Service {
             return messages;
         }
         let own_id = self.underlay.mesh.read().id;
+        // Each iteration takes one datagram from the front of `rest`, or a batch of them to relay.
         while !rest.is_empty() {
             let (payload, envelope) = match Envelope::first(rest) {
+                // The datagram is for another node, and this node is the relay.
                 Some((envelope, datagram)) if envelope.to != own_id => {
                     rest = self.relay(rest, envelope, datagram.len(), endpoint.remote);
                     continue;

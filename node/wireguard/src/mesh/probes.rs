@@ -14,6 +14,9 @@
 //! b -> a   pong   a accepts the new epoch, and resets.
 //! b -> a   ping   The pong to this ping names the new epoch, so b starts to use the route.
 //! ```
+//!
+//! A `Peer` stores this node's epoch as `own_epoch`, and the peer's as `epoch`. In a ping or pong,
+//! `epoch` is the sender's, and `known_epoch` is the receiver's as far as the sender knows.
 
 use std::time::Duration;
 
@@ -116,7 +119,7 @@ impl Mesh {
             ..ping
         };
         let mut effects = vec![Effect::Send(reply_hop, pong.sign(&peer.send_key))];
-        // A ping in return confirms a new epoch, or tests a route that would be better.
+        // Ping back to verify an unknown epoch, or to test a route better than the one in use.
         if !is_known_epoch || peer.path.prefers(route) {
             let pings_in_this_second = peer.count_ping_back(now);
             if pings_in_this_second <= PINGS_BACK_PER_SECOND {
@@ -138,8 +141,9 @@ impl Mesh {
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
-            // Keep the epoch if the answered ping is too old: the pong may be from the peer's
-            // former process, or the last reset was too recent.
+            // A late pong from the peer's former process must not bring back its old epoch, and
+            // resets must not be too frequent. So only the pong to a recent enough ping may change
+            // the epoch. `pong.time` is the time at which this node sent that ping.
             if pong.time < peer.min_ping_time_for_new_epoch {
                 return None;
             }
@@ -151,7 +155,7 @@ impl Mesh {
             peer.latest_ping = 0;
             peer.min_ping_time_for_new_epoch = (now + MIN_RESET_INTERVAL).as_millis() as u64;
         }
-        // The epoch is confirmed for this ping, so a pong to an earlier ping must not change it.
+        // From now on, pongs to earlier pings are out of date, and must not change the epoch.
         peer.min_ping_time_for_new_epoch = peer.min_ping_time_for_new_epoch.max(pong.time);
         peer.record_source(route);
         // Use the route only once the peer knows this node's epoch. The peer resets when it learns
