@@ -443,7 +443,7 @@ mod tests {
             r#"{"ScaleDown":{"Policies":[{"PeriodSeconds":60,"Type":"Pods","Value":1}],"StabilizationWindowSeconds":0}}"#
         );
         assert!(annotation(METRICS).contains(r#"{"object":{"metricName":"o","target":{"kind":"Service","name":"s"},"targetValue":"2"},"type":"Object"}"#));
-        // No fields are added, because an applied configuration is a partial object.
+        // The conversion adds no fields, because server-side apply also converts partial objects.
         assert_eq!(
             stored("v1", json!({"spec": {"minReplicas": 2}}))["spec"],
             json!({"minReplicas": 2})

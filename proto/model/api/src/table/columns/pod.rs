@@ -132,7 +132,8 @@ fn summarize(pod: &Value) -> Summary {
         last_sidecar_restart: None,
     };
     let is_initializing = add_init_containers(pod, &mut summary);
-    // A restarting sidecar counts as initializing, even in a pod that is already initialized.
+    // Add the regular containers once the pod is initialized. A sidecar that restarts later makes
+    // `is_initializing` true again, so the pod's condition is checked too.
     if !is_initializing || condition(pod, "Initialized") == Some("True") {
         // From now on, the restarts of the other init containers are no longer shown.
         summary.restarts = summary.sidecar_restarts;
