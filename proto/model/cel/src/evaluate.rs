@@ -43,6 +43,8 @@ impl<'a> Evaluator<'a> {
         self.budget.spend(node_cost(node))?;
         match node {
             Node::Literal(value) => Ok(value.clone()),
+            // Search from the end, so that an inner loop's variable shadows an outer one. An
+            // unknown name may be a variable of the host, or a type such as `int`.
             Node::Variable(name) => match self.variables.iter().rfind(|(known, _)| known == name) {
                 Some((_, value)) => Ok(value.clone()),
                 None => self
@@ -53,7 +55,8 @@ impl<'a> Evaluator<'a> {
             },
             Node::Select(operand, field, access) => match self.host_of_variables(operand) {
                 Some(host) => {
-                    // This is `variables.NAME`, for which the host evaluates another expression.
+                    // This is `variables.NAME`. The policy defines it by another expression, which
+                    // the host evaluates.
                     let value = self.budget.nested(|budget| host.composed(field, budget))?;
                     Ok(match access {
                         Access::Plain => value,
@@ -200,9 +203,10 @@ impl<'a> Evaluator<'a> {
     /// also need the loop variable, so they read `iterations`.
     fn evaluate_loop(&mut self, comprehension: &'a Loop) -> Evaluated {
         let range = self.node(&comprehension.range)?;
-        let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
-        // Each pair is an index or key, and a value.
-        let pairs: Box<dyn Iterator<Item = [Value; 2]>> = match (&range, optional) {
+        let loops_over_optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
+        // Each pair is an index or key, and a value. `optMap` and `optFlatMap` loop over an
+        // optional, which gives at most one pair. That pair has null in place of a key.
+        let pairs: Box<dyn Iterator<Item = [Value; 2]>> = match (&range, loops_over_optional) {
             (Value::List(items, _), false) => Box::new(
                 (0..)
                     .zip(items.iter())
@@ -262,7 +266,8 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// The cost of one node, without that of its children.
+/// The cost of one node, without that of its children. The budget counts in fractions of a unit of
+/// cost, and `COST_UNIT` is one whole unit.
 fn node_cost(node: &Node) -> usize {
     match node {
         Node::Literal(_) => 1,

@@ -27,6 +27,7 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
     if source.len() > MAX_BYTES {
         return Err(format!("expression is longer than {MAX_BYTES} bytes"));
     }
+    // If the crate's parser panics, report a syntax error.
     let Ok(parsed) = std::panic::catch_unwind(|| parse_with_crate(source)) else {
         return Err("Syntax error".to_owned());
     };
@@ -89,11 +90,12 @@ fn check_depth(source: &str) -> Result<(), String> {
                 group.conditionals = 0;
             }
             // The parser builds a balanced tree for a chain of `&&` or `||`, so these add little
-            // depth.
+            // depth. The two sides of a `:` are siblings. In each case, a new chain starts.
             TokLogicalAnd | TokLogicalOr | TokColon => group.chain = 0,
             // `.?` is an optional field selection, not a conditional.
             TokQuestion if !is_after_dot => group.conditionals += 1,
             TokQuestion | TokIdent | TokInt | TokUint | TokFloat | TokString | TokBytes => {}
+            // Any other token, such as `+` or `.`, counts as one more level.
             _ => group.chain += 1,
         }
         group.depth = group.depth.max(group.chain + group.conditionals);
@@ -202,6 +204,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
 
 /// A macro that the parser has expanded, as `recognize_macro` reconstructs it.
 struct Macro<'a> {
+    /// How the loop combines the values of its body.
     fold: Fold,
     filter: Option<&'a IdedExpr>,
     body: &'a IdedExpr,
@@ -315,6 +318,7 @@ fn lower_function(name: &str, arguments: &[IdedExpr], depth: usize) -> Result<No
             Access::Optional,
         ));
     }
+    // In CEL, `.f()` names the global function `f`. In our tree, a leading dot marks a method.
     let function = name.trim_start_matches('.').to_owned();
     Ok(Node::Call(function, lower_all(arguments, depth)?))
 }

@@ -22,14 +22,16 @@ const COMPILED_BYTES_PER_TICK: usize = 2;
 /// Charges for a pattern at its first use under `budget`. It is charged even if it is cached, so
 /// that an expression's result does not depend on the cache.
 ///
-/// Literal patterns in CRDs and admission policies are free here, because their size is limited
-/// when the CRD or policy is stored.
+/// A literal pattern is written in the expression, and not computed from data. Literals in CRDs and
+/// admission policies are free here, because their size is limited when the CRD or policy is
+/// stored. Device selectors, which tenants write, set `charges_literals`.
 pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Result<(), Failure> {
     if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
         return Ok(());
     }
-    // A computed pattern is charged both to the current expression and to the object's total. A
-    // literal is charged only to the total.
+    // The budget has a limit for each expression, and a total limit for all expressions that are
+    // evaluated on one object. A computed pattern counts against both, and a literal only against
+    // the total.
     let spend = if is_literal {
         Budget::spend_total_only
     } else {
@@ -92,7 +94,7 @@ fn non_ascii_ranges(text: &str) -> usize {
     let after_dashes = text.split('-').skip(1);
     after_dashes
         .filter(|rest| {
-            // Two bytes are examined, so that a backslash cannot hide the character.
+            // The character may be preceded by a backslash, so look at the second byte too.
             let mut range_end = rest.trim_start().bytes().take(2);
             range_end.any(|byte| !byte.is_ascii())
         })
@@ -130,6 +132,7 @@ mod tests {
         for (text, folds) in [
             (r"(?i)[a\S][b][c]", 1),
             (r"(?i)[a[a[a\S]]]", 3),
+            // A `]` directly after `[` is an ordinary character, so the nesting is the same.
             (r"(?i)[]a[]a[]a\S]]]", 3),
             (r"(?i)[a[a[a]]]", 0),
             (r"[a[a[a\S]]]", 0),

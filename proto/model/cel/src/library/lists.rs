@@ -158,7 +158,8 @@ fn merge(
                 )
             }
         };
-        // Only the items of `more` are checked for duplicates.
+        // Only the items of `more` are checked for duplicates. All of `items` are pushed first, so
+        // the length of `merged` shows when `more` begins.
         let is_from_more = merged.len() >= items.len();
         if is_from_more && let Some(at) = identity.position(identities.iter(), budget)? {
             merged[at] = item.clone();
@@ -185,9 +186,10 @@ fn flatten(items: &[Value], depth: i64, budget: &mut Budget) -> Result<Vec<Value
 
 /// Sorts `(key, item)` pairs by key, and returns the items.
 pub(crate) fn sort(mut pairs: Vec<(Value, Value)>, budget: &mut Budget) -> Evaluated {
-    let rounds = pairs.len().max(2).ilog2() as usize;
+    // A sort compares each key about log2(n) times, and the budget is charged for that in advance.
+    let comparisons_per_key = pairs.len().max(2).ilog2() as usize;
     for (key, _) in &pairs {
-        budget.spend((2 + key.byte_length()) * rounds)?;
+        budget.spend((2 + key.byte_length()) * comparisons_per_key)?;
         // Sorting needs a total order: one type, and no NaN.
         if key.type_name() != pairs[0].0.type_name() || key.order(key).is_none() {
             return Err(Failure::of(
