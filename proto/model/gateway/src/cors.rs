@@ -38,6 +38,8 @@ fn split_origin(origin: &str) -> Option<(&str, &str)> {
 }
 
 impl Cors {
+    /// Whether an entry of `allow_origins` matches. The entry `*` matches any origin. Any other
+    /// entry must match in scheme, host and port, and its host may have a wildcard.
     pub fn allows(&self, origin: &str) -> bool {
         let matches = |allowed: &String| match (split_origin(allowed), split_origin(origin)) {
             (Some((scheme, pattern)), Some((origin_scheme, host))) => {
@@ -57,8 +59,8 @@ impl Cors {
         headers.insert(header::VARY, HeaderValue::from_static("Origin"));
         let any = HeaderValue::from_static("*");
         // `one_label` selects ingress-nginx's behaviour, in which `*` is returned literally.
-        let is_for_any = self.one_label && self.allow_origins == ["*"];
-        let origin = if is_for_any {
+        let returns_literal_star = self.one_label && self.allow_origins == ["*"];
+        let origin = if returns_literal_star {
             Some(&any)
         } else {
             request.get(header::ORIGIN)
@@ -73,8 +75,8 @@ impl Cors {
             let yes = HeaderValue::from_static("true");
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
         }
-        // Browsers take `*` literally in a request with credentials, so an allowed `*` is replaced
-        // by the method or the headers that the preflight requested.
+        // Browsers take `*` literally in a request with credentials. So if `values` has `*`, the
+        // response repeats the preflight's header `requested`, which names a method or headers.
         let mut add_list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
             let value = match requested {
                 Some(requested) if values.iter().any(|allowed| allowed == "*") => {

@@ -10,8 +10,8 @@
 //! Two kinds of rules get special treatment, so that a request cannot bypass them:
 //!
 //! - A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`.
-//! - A *closed* route is one that was not accepted. Only its guards are kept, and they apply only
-//!   to requests that another rule of the same namespace would serve.
+//! - A *closed* route is one that was not accepted. Its guards are kept, or another route of its
+//!   namespace could expose the hidden path. They have no effect on other namespaces' routes.
 //!
 //! Regular expressions make matching costly, so each namespace has its own CPU budget for a
 //! request. A match that exceeds it fails with `TooCostly`.
@@ -134,6 +134,7 @@ impl<T> Compiled<T> {
             let is_own = parent.gateway.namespace == self.route.name.namespace;
             let names = hostnames.iter();
             for name in names.filter(|name| is_own || !hostname::is_address(name)) {
+                // A wildcard such as `*.test` is stored under its suffix, `.test`.
                 let host_key = key((
                     &*parent.uid,
                     &*parent.listener,
@@ -232,9 +233,10 @@ impl<T> Table<T> {
     /// buckets     exact /x/y, regular expressions, prefix /x/y, prefix /x, prefix /
     /// ```
     ///
-    /// The first candidate that matches wins, with one exception. A closed route that matches, or a
-    /// match that is too costly, *blocks* its namespace, and the search goes on. Another namespace
-    /// can then still serve the request, but the blocked one cannot.
+    /// Normally the first candidate that matches wins. But if that candidate is of a closed route,
+    /// or if a match is too costly, the route's namespace is *blocked* and the search goes on. A
+    /// later match from another namespace wins as usual. A later match from the blocked namespace
+    /// gives the closed route's guard, or the error, instead.
     ///
     /// # Errors
     /// Matching the request would take too long, either for a guard or for a rule of the namespace
@@ -245,16 +247,16 @@ impl<T> Table<T> {
         host: &str,
         request: Request<'_>,
     ) -> Result<Option<Found<'_, T>>, TooCostly> {
-        let (path, mut cpu_budget) = (request.path, CpuBudget::default());
-        // The request's `cpu_budget` pays for looking up buckets. Evaluating a match is charged to
-        // the namespace of its route instead.
+        let (path, mut lookup_budget) = (request.path, CpuBudget::default());
+        // `lookup_budget` pays for hashing the path's prefixes to find buckets, by their length.
+        // Evaluating a match is charged to the namespace of its route instead.
         let mut namespace_budgets = CpuBudgets::default();
         // The first cause that has blocked each namespace: a closed route's rule, or `TooCostly`.
         let mut blocked: BTreeMap<&str, Result<Found<'_, T>, TooCostly>> = BTreeMap::new();
         let host_keys = hostname::candidates(host).map(|name| key((uid, listener, name)));
         for host_key in host_keys.filter(|host_key| self.hosts.contains_key(host_key)) {
             for (path_key, prefix) in path_keys(path) {
-                cpu_budget.spend(prefix)?;
+                lookup_budget.spend(prefix)?;
                 let bucket = self.buckets.get(&key((host_key, path_key)));
                 for candidate in bucket.into_iter().flat_map(|bucket| bucket.iter()) {
                     let compiled = &*candidate.compiled;
@@ -267,6 +269,7 @@ impl<T> Table<T> {
                     } else {
                         // A namespace's guards have a separate budget, so that its other rules
                         // cannot exhaust the budget before the guards are evaluated.
+                        // The guards of closed routes count among those other rules.
                         let budget_key = (namespace, !is_closed && rule.is_guard());
                         namespace_budgets.charge(budget_key, |cpu_budget| {
                             matcher.matches(request, cpu_budget)
