@@ -109,8 +109,9 @@ pub(crate) struct Guarded {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// Decides between competing namespaces: the lowest rank wins. For a host, or a rule without a
-    /// host, it says when the Ingress claimed it. Other items rank by the Ingress's creation time.
+    /// If namespaces compete for one host or path, the lowest (earliest) rank wins. A `Host` item,
+    /// and a rule without a host, rank by when the Ingress first asked for that host or rule.
+    /// Other items rank by the Ingress's creation time.
     pub rank: Rank,
     pub kind: Kind,
 }
@@ -119,7 +120,7 @@ pub(crate) struct Item {
 /// [`Rules::secrets`]. Paths are normalized.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The claim to the host itself.
+    /// The claim to the host itself. A `Claim` is a host or rule that the Ingress asks to serve.
     Host,
     Exact(Box<str>, usize),
     /// A prefix without its trailing slash.
@@ -219,6 +220,7 @@ impl Rules {
             return None;
         }
         let meta = &ingress.metadata;
+        // The spec and those of its rules that fit into the budget, or `None` if nothing is served.
         let served_part = served::part(ingress);
         let (options, shared_with, option_problems) =
             Options::parse(meta.namespace(), meta.annotations.as_ref());
@@ -288,7 +290,8 @@ impl Rules {
         Some(compiler.rules)
     }
 
-    /// Whether this Ingress can affect a request that has matched another rule.
+    /// Whether this Ingress has a guard, a `server-snippet` or `LeftOut` items. Each of these can
+    /// affect a request that has matched another rule.
     pub(crate) fn has_guards(&self) -> bool {
         self.options.is_guarded()
             || self.options.server_snippet().is_some()
@@ -355,6 +358,7 @@ impl<'a> Compiler<'a> {
         }
         let features = options.features.as_deref();
         let is_exact = matches!(literal, Kind::Exact(..));
+        // A rewrite target that equals the path does not count as a rewrite.
         let rewrites = features
             .and_then(|enabled| enabled.rewrite.as_ref())
             .is_some_and(|rewrite| *rewrite.text != *text);
@@ -371,7 +375,8 @@ impl<'a> Compiler<'a> {
             return;
         }
         // ingress-nginx treats such a path as a regular expression if any Ingress of the host
-        // enables them. A guard must protect every request that ingress-nginx would protect.
+        // enables them. A guard must protect every request that ingress-nginx would protect, so a
+        // guarded path is added as a pattern too.
         if options.is_guarded() {
             self.add_pattern(host, claim, text, is_exact, backend);
         } else if !is_exact {
@@ -408,7 +413,7 @@ impl<'a> Compiler<'a> {
                 if !is_guarded {
                     return;
                 }
-                // A closed pattern refuses the requests that the invalid path might match.
+                // Add a pattern that refuses the requests that the invalid path might match.
                 PathPattern::closed(text, is_exact)
             }
         };

@@ -2,8 +2,8 @@
 //! depends only on the size of the Ingress that changed. Clones of the table share memory.
 //!
 //! The *owner* of a host is the namespace that first named the host in an Ingress. The owner can
-//! share the host with other namespaces, whose rules are then served too. Owners are derived for
-//! each request, so the order of updates does not matter.
+//! share the host with other namespaces, whose rules are then served too. The table stores no
+//! owners, but works them out for each request, so the order of updates does not matter.
 //!
 //! Ingresses compete for each [`Slot`] of the [`Index`], such as a host, or one path on a host. A
 //! [`Claimant`] is one Ingress's entry in a slot, and `Index::first` returns the earliest one.
@@ -115,7 +115,7 @@ impl Table {
         self.ingresses.get(name)
     }
 
-    /// How much of its budget a namespace uses.
+    /// How much of its budget for rules a namespace uses.
     pub(crate) fn cost(&self, namespace: &str) -> usize {
         self.costs.get(namespace).map_or(0, |&(cost, _)| cost)
     }
@@ -148,8 +148,8 @@ impl Table {
     ///
     /// 1. `fast_lookup` finds the rule if one small Ingress has the host to itself. Otherwise
     ///    `full_lookup` does.
-    /// 2. If the rule's namespace has guards, `apply_guards` may refuse the request, or route it to
-    ///    a guarded rule instead.
+    /// 2. If an Ingress in the rule's namespace has annotations that restrict access,
+    ///    `apply_guards` may refuse the request, or route it to a restricted rule instead.
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let found = self
             .fast_lookup(host, path)
@@ -168,21 +168,23 @@ impl Table {
     /// 2. the rules for `*.test`,
     /// 3. the *hostless* rules, which name no host, in `match_hostless`.
     ///
-    /// The first level that is claimed decides who owns the request. The request carries the host's
-    /// cookies, so at every level it may reach only that owner and the namespaces that the owner
-    /// shares the host with.
+    /// `a.test` and `*.test` may have different owners (`level_owner`). The request belongs to the
+    /// owner of `a.test` or, if there is none, to the owner of `*.test` (`request_owner`). The
+    /// request carries the host's cookies, so at every level it may reach only `request_owner` and
+    /// the namespaces that `request_owner` shares the host with.
     fn full_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
-        let mut request_owner = None;
+        let mut first_owner = None;
         for level_owner in self.host_owners(host) {
-            let owner = *request_owner.get_or_insert(level_owner);
-            // These differ only if the request has fallen back from `a.test` to `*.test`.
+            let request_owner = *first_owner.get_or_insert(level_owner);
+            // After a fallback from `a.test` to `*.test`, `level_host` is `*.test` and
+            // `ingress_host` is still `a.test`. Otherwise the two are equal.
             let level_host = &*level_owner.item.host;
-            let ingress_host = &*owner.item.host;
-            let admits = |namespace: &str| self.is_open_to(&owner, namespace);
+            let ingress_host = &*request_owner.item.host;
+            let admits = |namespace: &str| self.is_open_to(&request_owner, namespace);
             // List the namespaces that this level serves and the request may reach. In the usual
             // case the host is not shared, and no list is allocated.
-            let only_owner = [owner.namespace()];
-            let is_unshared = owner.namespace() == level_owner.namespace()
+            let only_owner = [request_owner.namespace()];
+            let is_unshared = request_owner.namespace() == level_owner.namespace()
                 && self.sharing(&level_owner).is_none();
             let mut admitted;
             let namespaces: &[&str] = if is_unshared {
@@ -220,8 +222,8 @@ impl Table {
                 });
             }
         }
-        let route = self.match_hostless(request_owner, path)?;
-        let ingress_host = request_owner.map_or("", |owner| &*owner.item.host);
+        let route = self.match_hostless(first_owner, path)?;
+        let ingress_host = first_owner.map_or("", |owner| &*owner.item.host);
         Some(Route {
             ingress_host,
             ..route
@@ -231,8 +233,9 @@ impl Table {
     /// Matches the hostless rules: the exact path, then the prefixes from the longest, and then the
     /// default backend. `owner` is the owner of the request's host, if it has one.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
-        // Selects the usable rule of a slot. That is the slot's winner, unless the request may not
-        // reach the winner's namespace. The owner's own rule in that slot is then used, if any.
+        // A slot's `winner` is its earliest rule that no older rule for an enclosing prefix blocks.
+        // `select` returns the winner if the request may reach the winner's namespace. Otherwise it
+        // returns the owner's own rule in that slot, if any.
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
                 return winner;
@@ -280,8 +283,9 @@ impl Table {
     /// host's owner.
     fn default_of(&self, namespaces: &[&str], host: &str) -> Option<Route<'_>> {
         let owner = *namespaces.first()?;
-        // `Slot::Unmatched` holds the host's catch-all entries. `has_paths` says whether the
-        // entry's Ingress also has paths on this host.
+        // A catch-all entry has no Service, and takes the requests that no rule matches. An Ingress
+        // gets one if it has a rule for the host but no paths, or has a restrictive nginx snippet.
+        // `has_paths` says whether the entry's Ingress has paths on this host.
         let catch_all = |has_paths| {
             self.index
                 .first(Slot::Unmatched(Scope::new(owner, host), has_paths))

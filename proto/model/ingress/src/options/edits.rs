@@ -63,6 +63,7 @@ pub(crate) fn header_name(text: &str) -> Result<HeaderName, &'static str> {
 }
 
 impl Edit<Template> {
+    /// Parses a `Replace` edit. In nginx, a leading `~` marks a regular expression.
     pub fn replacing(
         field: Field,
         from: &str,
@@ -139,7 +140,8 @@ impl Edits {
             .sum()
     }
 
-    /// Applies the edits to a request's headers. An edit of `Host` is skipped unless its value is a
+    /// Applies the edits to a request's headers. Although `Host` is in `RESERVED`, `upstream-vhost`
+    /// and nginx snippets may set it in a request. Such an edit is skipped unless its value is a
     /// valid authority without user information.
     pub fn request(&self, headers: &mut HeaderMap) {
         for edit in &self.0 {
@@ -207,6 +209,7 @@ impl Edits {
                 part.split_once('=')
                     .is_some_and(|(key, _)| key.trim().eq_ignore_ascii_case(attribute))
             };
+            // Skip the first part, such as `id=1`, because a cookie may itself be named `path`.
             if let Some(part) = parts.iter_mut().skip(1).find(is_named)
                 && let Some((key, old)) = part.split_once('=')
                 && let Some(new) = self.replace(*field, old.trim())

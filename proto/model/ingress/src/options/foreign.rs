@@ -114,8 +114,8 @@ pub(super) fn apply(
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
         if let Some(is_tls_only) = traefik_is_tls_only(key, value) {
-            // `ssl-redirect: "false"` prevents this redirect. That annotation has already been
-            // applied, because the keys of ingress-nginx sort before Traefik's.
+            // Redirect HTTP to HTTPS, unless ingress-nginx's `ssl-redirect` is "false". The loop
+            // has already applied that annotation, because `nginx.` sorts before `traefik.`.
             if is_tls_only && options.ssl_redirect {
                 options.force_ssl_redirect = true;
             }
@@ -123,6 +123,7 @@ pub(super) fn apply(
         }
         let name = key.strip_prefix(NGINX);
         let feature_outcome = name.and_then(|name| reader.outcomes.get(name).copied());
+        // An annotation of ingress-nginx that no feature has read may be a simple option.
         let result = match (feature_outcome, name) {
             (None, Some(name)) => set_option(options, name, value.trim(), annotations),
             _ => feature_outcome,
@@ -230,8 +231,8 @@ fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Pr
     Ok(ignored)
 }
 
-/// Applies the timeouts and the body size of snippets. A snippet can only lengthen the timeout, and
-/// the annotation `proxy-body-size` overrides its body size.
+/// Applies the timeouts and the body size of snippets. A snippet can only lengthen the timeout. A
+/// snippet's body size is ignored if the Ingress has the annotation `proxy-body-size`.
 fn apply_snippet_limits(options: &mut Options, reader: &AnnotationReader<'_>) {
     let snippets = options
         .features
@@ -255,7 +256,8 @@ fn set_option(
 ) -> Option<Result<(), &'static str>> {
     let flag = || boolean(value).ok_or("is not true or false");
     Some(match name {
-        // The API server sets this annotation on an Ingress that exceeds the budget.
+        // Each namespace has a budget for snippets and host aliases. The API server sets the
+        // annotation `EXTRAS_DISABLED` on an Ingress that exceeds that budget.
         "configuration-snippet" | "server-snippet" | "server-alias" | "from-to-www-redirect"
             if all.contains_key(served::EXTRAS_DISABLED) =>
         {
@@ -572,6 +574,7 @@ mod tests {
         let (options, _) = parse("backend-protocol", "grpcs");
         assert!(options.is_grpc && options.backend_tls);
         let (options, _) = parse("enable-cors", "true");
+        // The default origin is `*`, which rules out credentials.
         assert!(!options.cors.unwrap().allow_credentials);
     }
 }

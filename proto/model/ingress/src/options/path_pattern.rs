@@ -25,6 +25,7 @@ pub(crate) struct PathPattern {
 #[derive(Debug, PartialEq, Eq)]
 struct Normalized {
     text: String,
+    /// The leading literal path segments, such as `/api` for `/api/v[0-9]+`.
     segments: String,
 }
 

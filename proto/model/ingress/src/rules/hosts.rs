@@ -40,6 +40,7 @@ impl<'a> Compiler<'a> {
     pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
         let options = self.rules.options.clone();
         let features = options.features.as_ref();
+        // `guarding_snippet` is a `configuration-snippet` that may block or rewrite a request.
         let responds_without_backend = options.redirect().is_some()
             || options.guarding_snippet().is_some()
             || features.is_some_and(|enabled| {
@@ -88,13 +89,13 @@ impl<'a> Compiler<'a> {
         });
     }
 
-    /// Adds `LeftOut` items for guarded rules that are not served. `served` is the number of rules
-    /// within the budget, or `None` if no part of the Ingress is served.
+    /// Adds `LeftOut` items for guarded rules that are not served. `served_count` is the number of
+    /// rules within the budget, or `None` if no part of the Ingress is served.
     pub(super) fn add_left_out_items(
         &mut self,
         ingress: &'a Ingress,
         options: &Options,
-        served: Option<usize>,
+        served_count: Option<usize>,
     ) {
         // `guards_hosts` means that the restriction covers whole hosts, and not only the listed
         // paths. A canary routes nothing by itself, so it has no requests to refuse.
@@ -106,18 +107,20 @@ impl<'a> Compiler<'a> {
         let Some(spec) = &ingress.spec else {
             return;
         };
+        // Each entry describes requests to refuse, and becomes one `LeftOut` item. The list already
+        // has the guarded paths that were too long or had no usable backend.
         let mut entries = std::mem::take(&mut self.left_out);
         let rules = spec.rules.as_deref().unwrap_or_default();
         let default = spec.default_backend.as_ref();
         // A default backend that is not a Service is never served.
         let has_unsupported_default = default.is_some_and(|backend| backend.service.is_none());
-        if rules.is_empty() && (has_unsupported_default || served.is_none()) {
+        if rules.is_empty() && (has_unsupported_default || served_count.is_none()) {
             // The Ingress has only a default backend, which is left out.
             refuse_unmatched(&mut entries, ANY);
         }
         for (number, rule) in rules.iter().enumerate() {
             let host = rule.host.as_deref().unwrap_or(ANY);
-            let is_within_budget = served.is_some_and(|served| number < served);
+            let is_within_budget = served_count.is_some_and(|count| number < count);
             if is_within_budget {
                 // The rule's paths are served, so only the default backend can be missing.
                 if has_unsupported_default {
@@ -151,14 +154,14 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Refuses the requests to `host` that match no served path. A served rule takes precedence over
-/// an entry with a shorter path length.
+/// Refuses the requests to `host` that match no served path. The empty prefix covers every request,
+/// but a served rule wins if its path is longer than `path_length`. With 0, every served path wins.
 fn refuse_unmatched<'a>(entries: &mut Entries<'a>, host: &'a str) {
     let (path_prefix, path_length) = ("", 0);
     entries.add(host, path_prefix, path_length);
 }
 
-/// Refuses every request to `host`, since no served rule has a longer path.
+/// Refuses every request to `host`. With the greatest `path_length`, no served rule wins.
 fn refuse_whole_host<'a>(entries: &mut Entries<'a>, host: &'a str) {
     let (path_prefix, path_length) = ("", usize::MAX);
     entries.add(host, path_prefix, path_length);

@@ -25,8 +25,8 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The fixed cost of routing a rewritten path, which is charged to the request's CPU budget. It is
-/// high, so that a request gets only a few lookups.
+/// Each request has a `CpuBudget`, which limits the work of matching it. Routing a rewritten path
+/// takes this much from the budget. The cost is high, so that a request gets only a few lookups.
 const LOOKUP_COST: usize = 80_000;
 const MAX_REQUEST_ID_BYTES: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -95,7 +95,7 @@ impl<'a> Route<'a> {
         request: &Variables<'_>,
     ) -> Result<Option<(StatusCode, String)>, Refusal> {
         let scheme = request.scheme();
-        // The matched item is an alias host, which redirects to the main host `alias.of`.
+        // The request's host is only another name for the host `alias.of`, so redirect to that one.
         if let Kind::Alias(alias) = &self.item.kind {
             let port = request
                 .port()
@@ -122,7 +122,8 @@ impl<'a> Route<'a> {
             let url = redirect.url.expand(request, &captures);
             return Ok(Some((redirect.status, url.ok_or(Refusal::TooCostly)?)));
         }
-        // A `rewrite-target` that is a URL redirects even on a host that has no paths.
+        // A rule without a Service would answer 404. But if its `rewrite-target` is a URL, the
+        // request is redirected there instead.
         if !self.has_service()
             && let Some(Rewritten::Redirect(url)) =
                 self.rewrite_target(request, request.target())?
@@ -333,6 +334,7 @@ impl<'a> Route<'a> {
                 Some(snippet) => run.rule_snippet(snippet)?,
                 None => Flow::Continue,
             };
+            // This rule is the last one if its snippet has kept the target, or has stopped the run.
             if run.target == target_before || matches!(flow, Flow::Break | Flow::Respond(..)) {
                 return Ok((flow, route));
             }
@@ -356,7 +358,8 @@ impl<'a> Route<'a> {
         ))
     }
 
-    /// Routes a rewritten path, and refuses it unless its rule is compatible with this one.
+    /// Routes a rewritten path. Refuses the request with `Refusal::Closed` unless the path has a
+    /// rule that has a Service and is compatible with this rule.
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
         let (new_path, _query) = run.url();
         let path = normal(new_path).into_owned();
@@ -392,6 +395,7 @@ impl<'a> Route<'a> {
         if theirs.backend_tls != ours.backend_tls || theirs.is_grpc != ours.is_grpc {
             return false;
         }
+        // A rewrite must not bypass the rate limit or the smaller body limit of another Ingress.
         let has_rate_limit = theirs
             .features
             .as_ref()

@@ -70,6 +70,9 @@ fn the_longest_expression_wins_for_every_spelling_of_a_path() {
         ingress("n/2", &[], &[("a/admin", "admin"), ("c/admin", "plain")]),
         ingress("n/3", &[GUARD], &[("c/v[0-9]/private", "private")]),
     ]);
+    // An expression must match from the start of the path, and ignores case. `/admin` is no
+    // expression and matches whole segments, so it misses `/adminer`. The path of `n/3` is read as
+    // an expression even without `use-regex`, because it is guarded.
     #[rustfmt::skip] // a table
     check(&table, &[
         ("a/foo/bar/abc/d", "three"), ("a/foo/barn", "literal"), ("a/foo/x", "foo"), ("a/adminer", "all"),
@@ -127,6 +130,9 @@ fn a_guarded_prefix_is_also_read_as_an_expression() {
 
 #[test]
 fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
+    // The first expression is too large and the second uses lookahead, so both rules are rejected.
+    // If they were guarded, their requests must be refused instead of reaching the open rule `/`.
+    // The third expression is valid, but takes too much work on a long path.
     let broken = [
         ("a/big/(a{100}){100}", "big"),
         ("a/look/(?!public)", "look"),
@@ -151,8 +157,9 @@ fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
     }
 }
 
-/// A greedy expression cannot capture another namespace's paths. When it competes with them, an
-/// expression counts only as its literal prefix.
+/// The namespaces `n` and `m` share a host. `m`'s expression `/(.?){50}.*` matches every path, and
+/// is longer than `n`'s `/shop`. Between namespaces only an expression's literal start counts, here
+/// `/`, so `n` keeps its requests.
 #[test]
 fn a_regex_path_competes_with_other_namespaces_only_by_its_literal_prefix() {
     for host in ["", "a"] {
@@ -226,7 +233,8 @@ fn targets_are_rewritten_as_by_nginx() {
 fn a_redirected_request_reaches_no_backend() {
     const ROOT: &[&str] = &["app-root=/pub/", "rewrite-target=/public/$2"];
     const MOVED: &str = "permanent-redirect=https://b.test$request_uri";
-    // Columns: the annotations, the request's target, and the response.
+    // Columns: the annotations, the request's target, and the response. `Variables::of` pretends
+    // that the request was sent to `https://a.test:8443`.
     #[rustfmt::skip] // a table
     let cases: &[(&[&str], &str, &str)] = &[
         (ROOT, "/", "302 https://a.test:8443/pub/"),

@@ -28,6 +28,8 @@ impl Table {
                 .or_insert_with(|| self.namespaces_served_on(&item.host));
             self.conflict(rules, item, served)
         });
+        // The first two calls report problems of whole hosts: another Ingress blocks all requests,
+        // or a `server-snippet` or `ssl-passthrough` cannot be applied.
         self.closed_hosts(rules)
             .chain(self.host_problems(rules))
             .chain(rules.problems.iter().cloned())
@@ -96,8 +98,8 @@ impl Table {
     /// removed from it.
     pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
         let namespace = &rules.name.namespace;
-        // An access restriction (a guard) can close a whole host, or turn off the TLS passthrough
-        // of another Ingress on that host.
+        // A guard is an access restriction. It can affect other Ingresses on its host in two ways:
+        // it can make all their requests get 403 (`closes_hosts`), or turn off TLS passthrough.
         let may_end_passthrough = self.passthrough_ingress_count > 0 && rules.has_guards();
         let affects_whole_hosts = rules.options.closes_hosts || may_end_passthrough;
         // Every Ingress in these slots is affected.
@@ -119,7 +121,8 @@ impl Table {
                 // This slot lists all of the namespace's Ingresses that have routes on the host.
                 slots.insert(Slot::Routed(scope).into());
             }
-            // A canary works only while its main rule exists, and while it is the oldest canary.
+            // A canary takes a part of the traffic of an equal rule in another Ingress. It works
+            // only while that rule exists, and only if it is that rule's oldest canary.
             if self.canary_ingress_count > 0
                 && let Some(rule) = item.kind.rule()
             {
@@ -167,8 +170,9 @@ impl Table {
     /// slot of a wildcard host, or of the prefix `/` without a host. `matched` lists the Ingresses
     /// with a host or a path that the catch-all matches.
     ///
-    /// A catch-all reserves everything that it matches, but only if its namespace was the first in
-    /// `matched`. One change can therefore affect all of those Ingresses:
+    /// A catch-all keeps other namespaces from later taking the hosts or paths that it matches. It
+    /// reserves them only if its namespace made the earliest claim in `matched`. So a change of the
+    /// catch-all itself, or of that earliest claim, can affect all Ingresses in `matched`:
     ///
     /// ```text
     /// namespace b claims x.test, and then a claims *.test: the wildcard reserves nothing
@@ -229,7 +233,8 @@ fn both_get_requests(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
         (false, true) => (rules, winner.rules),
         _ => return false,
     };
-    // The `wide` rule, without the slash, also matches the requests of the `narrow` rule. The wide
-    // rule takes those requests only if it restricts access and the narrow rule does not.
+    // The `wide` rule also matches the requests of the `narrow` rule. Normally the narrow rule
+    // keeps those requests, so both rules get some. But if only the wide rule restricts access, the
+    // wide rule takes them all.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

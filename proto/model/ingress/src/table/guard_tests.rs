@@ -2,10 +2,11 @@
 //! it would protect in ingress-nginx. That can be more requests than the rule's path matches under
 //! the Ingress specification.
 //!
-//! A rule without a guard is *open*. `ingress` takes a name, annotations, and pairs of a URL and a
-//! Service. `check` takes pairs of a URL and its result: a Service, `404`, or `Closed` for a 403.
-//! Ingresses are named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path
-//! `/x` on the host `a`.
+//! A rule without a guard is *open*. `GUARD` is one such restricting annotation, and `REGEX` turns
+//! on `use-regex`. `ingress` takes a name, annotations, and pairs of a URL and a Service. `check`
+//! takes pairs of a URL and its result: a Service, `404`, or `Closed` for a 403. Ingresses are
+//! named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path `/x` on the
+//! host `a`.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -94,6 +95,8 @@ fn an_unsupported_host_wide_guard_closes_the_other_rules_of_its_namespace_on_tha
         ("auth-tls-verify-client=off", "open"),
         ("configuration-snippet=auth_request /a;", "open"),
     ] {
+        // `n/1` shares its hosts. The annotation of `n/2` may close only the rules of `n` on the
+        // host `a`, and not the rule of `m/3`. That of `o/4` must not close the rule of `n` on `b`.
         let mut open = ingress("n/1", &[], &[("a/", "open"), ("a/x", "open"), ("b/", "b")]);
         open.metadata.annotations =
             Some([("ingress.caravel.io/shared-with".into(), "*".into())].into());
@@ -187,16 +190,16 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
                     &ingress("n/1", &[], &[(open_url, "open"), ("c.u/", "other")]),
                     &left_out,
                 ]);
-                // A rule for `*.t` or without a host does not reserve a.t for the namespace `n`,
-                // because these Ingresses lack the API server's record of who claimed a host first.
-                // So the namespace `m` can own a.t. Requests for a.t then get 404, and do not fall
-                // back to the rules of `n`.
-                let is_taken = claims_host && name == "m/2" && open_url != "a.t/";
+                // The namespace `m` owns a.t if its Ingress claims that host and `n` has no rule
+                // for exactly a.t. (A rule for `*.t` or without a host reserves nothing here,
+                // because these Ingresses lack the API server's record of who claimed a host
+                // first.) Requests for a.t then get 404, and do not fall back to the rules of `n`.
+                let is_owned_by_m = claims_host && name == "m/2" && open_url != "a.t/";
                 check(
                     &table,
                     &[
-                        (&too_long, if is_taken { "404" } else { expected }),
-                        ("a.t/shop", if is_taken { "404" } else { "open" }),
+                        (&too_long, if is_owned_by_m { "404" } else { expected }),
+                        ("a.t/shop", if is_owned_by_m { "404" } else { "open" }),
                         ("c.u/admin", "other"),
                     ],
                 );

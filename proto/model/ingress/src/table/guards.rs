@@ -13,7 +13,8 @@
 //! - It could match a guarded rule that is *left out* of the table, because the rule is invalid or
 //!   exceeds the namespace's memory budget.
 //!
-//! Only rules of one namespace are compared, so a guard never affects another tenant.
+//! Only rules of one namespace are compared, so a guard never affects another tenant. The rules are
+//! looked up in the table's index, where a `Slot` is the key for one kind of rule.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -45,8 +46,8 @@ impl Table {
         host: &str,
         path: &str,
     ) -> Route<'a> {
-        // Let ACME challenges through, or the host would still lack a certificate after its guard
-        // is repaired.
+        // Never refuse an ACME challenge. Otherwise a host whose requests are all refused could not
+        // get a certificate, and would still lack one after its Ingress is corrected.
         if found.item.is_solver() && found.item.kind.text() == path {
             return found;
         }
@@ -61,6 +62,7 @@ impl Table {
                 ..found
             };
         }
+        // An annotation `server-snippet` applies to its whole host. Note whether there is one.
         let has_snippets = |host| {
             self.index
                 .first(Slot::Snippets(Scope::in_namespace(namespace, host)))
@@ -89,8 +91,9 @@ impl Table {
         }
         let path = path.map(decoded);
         let wildcard = wildcard_of(host);
-        // Check every host that is at least as specific as the host of `found`. Left-out rules that
-        // were merged across hosts are under `SEVERAL_HOSTS`, and rules without a host under `ANY`.
+        // A left-out rule could win only if its host is at least as specific as that of `found`.
+        // `ANY` holds the rules without a host. `SEVERAL_HOSTS` holds the entries that each stand
+        // for left-out rules of several hosts, so it is always checked.
         let mut hosts = vec![SEVERAL_HOSTS, host];
         let found_has_exact_host = *found.item.host == *host;
         if !found_has_exact_host {
@@ -123,6 +126,8 @@ impl Table {
             }
             let has_more_specific_host =
                 !found_has_exact_host && found.item.host != entry.item.host;
+            // A left-out rule that matches the path would win if its host is more specific, or if
+            // its path is at least as long as that of `found`.
             let would_win = |path: &[u8]| {
                 let matches_path = path
                     .get(..rule.path_prefix.len())
@@ -191,10 +196,11 @@ impl Table {
                 let is_same_path = item.kind.rule() == found.item.kind.rule();
                 let competes = || {
                     if is_same_path {
-                        // A rule for the same path replaces only an unguarded `found`.
+                        // A rule for the same path is the last resort. It replaces only an
+                        // unguarded `found`, and only while no other rule has been chosen.
                         best.is_none() && !found.backend.options.is_guarded()
                     } else {
-                        // No other path replaces an exact match.
+                        // Another path must not rank lower, and never replaces an exact match.
                         precedence(item) >= to_beat && !matches!(found.item.kind, Kind::Exact(..))
                     }
                 };

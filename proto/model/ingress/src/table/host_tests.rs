@@ -59,6 +59,8 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
 #[test]
 fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
     // Columns: the annotation of the Ingress without paths, and the outcomes for `/` and `/p`.
+    // A redirect annotation applies only where no other path matches, whereas a snippet applies to
+    // every path. The proxy cannot enforce `auth_request`, so it refuses the host's requests.
     for (annotation, at_root, at_p) in [
         ("permanent-redirect=https://b/", "301 https://b/", "web /p"),
         ("rewrite-target=https://b/", "302 https://b/", "web /p"),
@@ -67,6 +69,7 @@ fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
             "301 https://b/",
             "301 https://b/p",
         ),
+        // The Ingress without paths takes the request for `/`, and has no Service to send it to.
         ("server-snippet=location /p { deny all; }", "404", "403"),
         ("server-snippet=auth_request /a;", "no rule", "Closed"),
     ] {
@@ -84,8 +87,9 @@ fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
 
 #[test]
 fn all_distinct_snippets_of_a_host_apply_up_to_a_limit() {
-    // Columns: how many distinct snippets the nine Ingresses have, and the outcome for `/7`. With
-    // more than eight distinct snippets, all requests for the host are refused.
+    // Columns: how many distinct snippets the nine Ingresses have, and the outcome for `/7`. A
+    // single snippet denies only `/0`, and eight deny `/0` to `/7`. With more than eight distinct
+    // snippets, all requests for the host are refused.
     for (distinct_snippets, expected) in [(1, "web /7"), (8, "403"), (9, "Closed")] {
         let with_snippet = |number: usize| {
             let snippet = format!(
@@ -127,12 +131,14 @@ fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
                 &[on_other_ingress],
                 &[("a/admin", "admin"), ("c/", "plain")],
             ),
+            // cert-manager gives its solver a list that allows everybody, which is not a guard.
             ingress(
                 "n/3",
                 &["whitelist-source-range=0.0.0.0/0"],
                 &[(&format!("a{CHALLENGE_PATH}"), "solver")],
             ),
         ]);
+        // The alias `b` behaves like `a`, and the unrelated host `c` is never passed through.
         let found = ["a", "b", "c"].map(|host| table.passthrough(host).is_some());
         assert_eq!(
             found,

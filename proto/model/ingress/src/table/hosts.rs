@@ -4,6 +4,9 @@
 //!
 //! A host is *owned* by the namespace that first named it in an Ingress. The owner can *share* the
 //! host with other namespaces, whose rules for it are then served too.
+//!
+//! A [`Claimant`] is a compiled Ingress (`rules`) with one of its paths or hosts (`item`). The
+//! table's `index` lists claimants under keys of the type [`Slot`], such as "aliases on this host".
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -19,10 +22,9 @@ use crate::rules::{Kind, Rules};
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// If the host of `owner` is an alias in the owner's namespace, returns the Ingress that
-    /// declares the alias. As in ingress-nginx, a host with rules of its own is not an alias.
-    ///
-    /// A `Claimant` is a compiled Ingress (`rules`) with one of its paths or hosts (`item`).
+    /// Returns the Ingress that declares a host to be an alias, if any. `owner` gives the host and
+    /// the namespace that owns it, and only that namespace is searched. As in ingress-nginx, a host
+    /// with rules of its own is not an alias.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::in_namespace(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
@@ -75,7 +77,8 @@ impl Table {
         namespace: &str,
         host: &str,
     ) -> Result<Vec<&Snippet>, Refusal> {
-        // Ingresses with equal snippets count only once.
+        // Ingresses with equal snippets count only once. If there are too many snippets, requests
+        // are refused, because skipping a snippet could lift an access restriction.
         let distinct = self
             .index
             .distinct_claimants(Slot::Snippets(Scope::in_namespace(namespace, host)));
@@ -116,6 +119,8 @@ impl Table {
                 route.item.kind,
                 Kind::Prefix(..) | Kind::Pattern(..) | Kind::Default(_)
             );
+        // Guards are looked up under the requested host and under the rule's host, which may be a
+        // wildcard.
         let has_only_address_lists = !options.checks_requests()
             && !self.has_other_guard(&route, host)
             && !self.has_other_guard(&route, &route.item.host);
@@ -130,7 +135,8 @@ impl Table {
     fn has_other_guard(&self, route: &Route<'_>, host: &str) -> bool {
         let options = &route.backend.options;
         let namespace = route.backend.ingress.namespace.as_str();
-        // Solvers are ignored: cert-manager gives them an address list, but it allows everybody.
+        // cert-manager gives its ACME solvers an address list that allows everybody. That list
+        // restricts nothing, so it does not count as a guard.
         let guards_only_solvers = |rules: &Rules| {
             rules
                 .guarded

@@ -25,7 +25,8 @@ use super::route::Route;
 use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 use crate::tenancy::claims::{Claim, Rank};
 
-/// Something that items compete for, or a *list*, which only finds the Ingresses that have some
+/// A heading under which the index files entries. Some slots are things that items compete for,
+/// such as a host or a path. The others are *lists*, which only find the Ingresses that have some
 /// property.
 ///
 /// A *hostless* rule names no host: its host is `ANY`. A *guard* is an annotation that restricts
@@ -70,10 +71,12 @@ pub(super) enum Slot<'a> {
     /// A hostless expression competes for a path prefix instead, namely its leading literal
     /// segments.
     Pattern(Scope<'a>, Claim<'a>),
+    /// A path of a canary Ingress, which takes a part of another Ingress's traffic.
     Canary(Scope<'a>, Claim<'a>),
+    /// A path of the type `Exact`.
     Exact(Scope<'a>, &'a str),
-    /// The starting point for the keys of path prefixes, which have no variant of their own. See
-    /// [`Scope::prefixes`].
+    /// A path of the type `Prefix` has no variant of its own. [`Scope::prefixes`] computes its key
+    /// by hashing this slot with each segment of the path in turn.
     Prefixes(Scope<'a>),
     /// The default backend.
     Default(Scope<'a>),
@@ -83,7 +86,8 @@ pub(super) enum Slot<'a> {
     Sharing(&'a str, Key),
 }
 
-/// A namespace and a host. The hostless rules of all namespaces form a single scope.
+/// A namespace and a host, within which items compete. [`Scope::new`] leaves the namespace empty
+/// for hostless rules, so that those of all namespaces compete with each other.
 #[derive(Clone, Copy, Hash)]
 pub(super) struct Scope<'a>(&'a str, &'a str);
 
@@ -224,7 +228,7 @@ pub(super) fn segment_of(path: &str) -> Slot<'_> {
     Slot::Segment(path.split('/').nth(1).unwrap_or_default())
 }
 
-/// One claimant in the sorted set. The order is by slot, rank, namespace, the Ingress's age and
+/// One item of an Ingress in one slot. The order is by slot, rank, namespace, the Ingress's age and
 /// name, and item. A *search key* is an entry that is never stored, and only marks a position.
 #[derive(Clone)]
 struct Entry {
@@ -304,6 +308,7 @@ impl Index {
 
     /// Whether `claimant` is the last of its slot.
     pub fn is_last(&self, claimant: Claimant<'_>) -> bool {
+        // The slot's last entry is the one just before the next higher key.
         let next_slot = Entry::before(Key(claimant.key.0.wrapping_add(1)));
         let last = self.0.get_prev(&next_slot).and_then(Entry::claimant);
         last.is_some_and(|last| std::ptr::eq(last.item, claimant.item))
@@ -375,10 +380,10 @@ impl Entry {
 /// Returns an Ingress's entries: those of its items, and one for each list that it is on.
 fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let namespace = &rules.name.namespace;
-    // Both collections pair a slot's key with a `position`: a rank, and an index into the items.
     // An entry that stands for the whole Ingress points at its first item.
     const FIRST_ITEM: u32 = 0;
-    // `lists` is a map, so that the Ingress is on each list only once.
+    // Both collections pair a slot's key with a rank and an index into the items. `lists` is a map,
+    // so that the Ingress is on each list only once.
     let mut item_entries = Vec::new();
     let mut lists: HashMap<Key, (Rank, u32)> = HashMap::new();
     // `closes_hosts` means that the Ingress has a host-wide guard that the proxy cannot enforce. As
@@ -398,11 +403,11 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         .filter(|item| matches!(item.kind, Kind::Alias(_)));
     let aliases: HashSet<&str> = aliases.map(|item| &*item.host).collect();
     for (number, item) in (0..).zip(&rules.items) {
-        let (key, position) = (item.slot(namespace), (item.rank, number));
-        item_entries.push((key, position));
+        let (key, rank_and_item) = (item.slot(namespace), (item.rank, number));
+        item_entries.push((key, rank_and_item));
         // Only a host or a hostless item can be shared with other namespaces.
         if !rules.shared_with.is_empty() && (item.kind == Kind::Host || *item.host == *ANY) {
-            item_entries.push((Slot::Sharing(namespace, key).into(), position));
+            item_entries.push((Slot::Sharing(namespace, key).into(), rank_and_item));
         }
         let is_alias = aliases.contains(&*item.host);
         if !is_alias && let Some(rank) = snippet_rank {
@@ -417,8 +422,8 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         }
         // If several items put the Ingress on one list, the earliest of them represents it.
         for list in item_lists {
-            let lowest = lists.entry(list).or_insert(position);
-            *lowest = position.min(*lowest);
+            let lowest = lists.entry(list).or_insert(rank_and_item);
+            *lowest = rank_and_item.min(*lowest);
         }
     }
     // On the remaining lists, the Ingress ranks by its creation time.

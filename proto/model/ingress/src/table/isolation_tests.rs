@@ -76,6 +76,7 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
         ("default tls=*.s.t", "x.s.t", all),
         ("/", ADDRESS, all),
         ("/", "[2001:db8::1]", all),
+        // At an address, the owner has only its own paths, and not the whole host.
         ("/a", ADDRESS, &["/a", "/a/b"]),
     ];
     for seed in 0..SEEDS {
@@ -96,8 +97,9 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
             let line = intrusion(random);
             cluster.write(&line);
             // A Gateway or route in another namespace also claims a hostname on ports 80 and 443,
-            // which Gateways share with Ingresses. The earliest revision wins. Adding `YIELDING`
-            // makes a wildcard lose to every Ingress that names a matching host.
+            // which Gateways share with Ingresses. The claim with the lowest revision wins. Some
+            // wildcard claims get the huge offset `YIELDING`, and then lose to every Ingress that
+            // names a matching host.
             let claimed = host_or_address(random);
             let yields = claimed.starts_with('*') && random.random();
             let revision = cluster.revision + if yields { YIELDING } else { 0 };
@@ -187,6 +189,7 @@ fn routes_for_other_listeners_or_hostnames_take_nothing_from_a_route() {
 fn an_address_is_redirected_to_https_only_for_the_namespace_that_has_its_certificate() {
     let mut cluster = Cluster::default();
     cluster.write(&format!("a/1 /a tls={ADDRESS}"));
+    // A request is redirected to HTTPS if `has_secret` is true for the namespace that serves it.
     let has_secret = ["a", "b"].map(|namespace| cluster.table.has_secret(namespace, ADDRESS));
     assert_eq!(has_secret, [true, false]);
 }

@@ -1,7 +1,8 @@
 //! Decides which namespace owns a host of an Ingress, or a path in a rule without a host.
 //!
 //! An Ingress *claims* each such host or path. The earliest claim wins, which is the one with the
-//! lowest `Rank`. The index of the routing table keeps the competing claims in one `Slot`.
+//! lowest `Rank`. The routing table's index keeps all claimants of one host or path under one key,
+//! their `Slot`.
 //!
 //! A wildcard or prefix that also matches a narrower claim is a *cover* of that claim. A cover
 //! usually reserves all that it matches for its namespace. For the namespaces `a` and `b`:
@@ -66,8 +67,10 @@ impl Table {
     /// The rank just before the earliest idle cover of another namespace. Returns `None` if there
     /// is no such cover, if the slot already has a claimant, or if a cover blocks the claim.
     ///
-    /// An idle cover begins to reserve once the claims that are older than it are deleted. The
-    /// earlier rank keeps the cover from then taking away a claim that was made while it was idle.
+    /// For example, `a` claims `*.test`, which is idle because `b` has claimed `x.test` before. `b`
+    /// then claims `y.test`, and deletes `x.test`. Now the wildcard is the oldest claim in the
+    /// domain, and would take `y.test` away from `b`. Ranking `y.test` before the wildcard prevents
+    /// that.
     fn before_idle_covers(
         &self,
         namespace: &str,
@@ -83,8 +86,8 @@ impl Table {
         if is_blocked || self.index.first(slot).is_some() {
             return None;
         }
-        // `covers` has only one claimant of each slot. The others could take over later, so search
-        // all claimants of the slots that can hold a cover.
+        // `covers` has only the current winner of each wildcard or prefix. A losing claimant takes
+        // over when the winner is deleted, so the new claim must rank before the losers too.
         let cover_slots: Vec<Key> = match claim {
             Claim::Host(host) => vec![Slot::host(&wildcard_of(host)?).into()],
             Claim::ExactPath(path) | Claim::PathPrefix(path) => {
@@ -92,6 +95,7 @@ impl Table {
             }
             Claim::DefaultBackend | Claim::DefaultCertificate => return None,
         };
+        // Here every claimant of another namespace counts as idle, unless it is in `reserving`.
         let is_idle = |other: &Claimant<'_>| {
             let is_same = |cover: &&Claimant<'_>| {
                 cover.key == other.key && cover.namespace() == other.namespace()
@@ -154,7 +158,8 @@ impl Table {
     /// prefixes that also match the slot, the widest first.
     pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
         self.index.distinct_claimants(slot).find(|claimant| {
-            // Of the reserving covers that are older than the claimant, the narrowest decides.
+            // A cover can block the claimant only if it is older and not idle. If there are several
+            // such covers, the narrowest decides. A prefix is not a cover of itself.
             let mut earlier = covers.iter().filter(|cover| cover.rank < claimant.rank);
             let cover = earlier.rfind(|cover| cover.key != slot && self.reserves(cover));
             cover.is_none_or(|cover| self.admits(cover, claimant))

@@ -130,12 +130,13 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("a/1 a.t/ share=b; b/1 a.t/x; c/1 a.t/x/y", "a.t/x/y", "b", "c/1"),
         ("a/1 a.t/ share=*; b/1 a.t/", "a.t/", "a", "b/1"),
         ("a/1 a.t/; b/1 a.t/x share=*", "a.t/x", "a", "b/1"),
-        // Aliases, and spellings of a path.
+        // An alias is claimed like any other host.
         ("b/1 b.t/; a/1 a.t/; b/1 b.t/ alias=a.t", "a.t/", "a", "b/1"),
         ("a/1 a.t/ alias=x.t; b/1 x.t/; a/1 a.t/ alias=c.t,x.t", "x.t/", "a", "b/1"),
         ("a/1 a.t/ alias=x.t; b/1 x.t/; a/1 x.t/", "x.t/", "a", "b/1"),
         ("b/1 b.t/ alias=a.t old; a/1 a.t/; b/1 b.t/ alias=a.t", "a.t/", "a", "b/1"),
         ("a/1 a.t/; b/1 a.t/x alias=b.t", "b.t/", "404", "b/1"),
+        // `/%61` and `//%61` are spellings of `/a`, and make the same claim.
         ("a/1 /a; b/1 //%61/x", "h/a/x", "a", "b/1"),
         ("a/1 /a; b/1 /a; a/2 /%61; a/1", "h/a", "a", "b/1"),
         // A wildcard reserves its hosts only if its namespace was the first in that domain.
@@ -160,7 +161,8 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("b/1 /b; a/1 /; c/1 /c", "h/c", "c", ""),
         ("b/1 /b; a/1 /; c/1 /c; b/1", "h/c", "c", ""),
         ("b/1 /b; a/1 /; d/1 /c/x; c/1 /c", "h/c/x", "d", ""),
-        // Ingresses that an older release stored.
+        // An older release recorded no claims, so its Ingresses rank by their creation time. A
+        // wildcard or a prefix does not take away a host or a path that such an Ingress has.
         ("a/1 *.t/ old; b/1 x.t/ old; a/1 *.t/; b/1 x.t/ y.t/", "x.t/", "b", "b/1"),
         ("a/1 / old; b/1 /b old; a/2 /b/x", "h/b/x", "b", "a/2"),
         ("b/0 b.t/ old; a/1 a.t/ old; b/1 a.t/ old; b/0 a.t/", "a.t/", "a", "b/0 b/1"),
@@ -179,6 +181,9 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
 
 #[test]
 fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
+    // Namespace `a` claims a host, with a rule or a certificate. A request that no rule of that
+    // host matches falls back to wildcards, rules without a host, and default backends. These
+    // must belong to `a`, or to a namespace with which `a` shares the host.
     // Columns: the writes; a request; the namespace that it reaches.
     #[rustfmt::skip] // a table
     let cases = [

@@ -3,10 +3,10 @@
 //!
 //! That order applies only within one namespace. Several namespaces can share a host, and one of
 //! them could otherwise take all requests of the others with a very long expression. So between
-//! namespaces, an expression counts only as the prefix that its leading literal segments form:
+//! namespaces, only a rule's *literal prefix* is compared: its leading segments of plain text.
 //!
 //! ```text
-//! namespace a has /shop, and namespace b has /(.*){1,9}, which counts as /
+//! namespace a has /shop, and namespace b has /(.*){1,9}, whose literal prefix is /
 //! a request for /shop/cart goes to a
 //! ```
 
@@ -45,9 +45,10 @@ impl Table {
             })
         }));
         let decoded_path = decoded(path);
-        // If an expression could not be evaluated, the search returns its route anyway, marked to
-        // refuse the request. That expression may be for an unrelated path, so prefer the routes
-        // whose literal prefix matches.
+        // `found` has at most one route per namespace, and `route.path()` is its literal prefix. If
+        // an expression ran out of CPU budget, its route is in `found` too, marked to refuse the
+        // request. That expression may be for an unrelated path, so prefer the routes whose literal
+        // prefix matches. Among those, prefer an exact path, and then the longest prefix.
         let specificity = |route: &Route<'_>| {
             let prefix_matches = starts_with(&decoded_path, route.path());
             let is_exact = matches!(route.item.kind, Kind::Exact(..));
@@ -68,7 +69,8 @@ impl Table {
         let mut searched = Vec::new();
         for candidate in candidates {
             let namespace = candidate.namespace();
-            // Without expressions, the candidate is a literal path, and so has already matched.
+            // If the namespace has no expressions, the literal prefix is the candidate's whole
+            // path, so the candidate matches. Otherwise search all of the namespace's rules, once.
             if !self.has_patterns(namespace, ANY) {
                 return candidate.route(self);
             }
@@ -117,7 +119,7 @@ impl Table {
                 let refusal = match matches {
                     Ok(false) => continue,
                     Ok(true) => None,
-                    // If an expression cannot be evaluated, the rule counts as matched, and its
+                    // If an expression runs out of CPU budget, the rule counts as matched, and its
                     // route refuses the request.
                     Err(refusal) => Some(refusal),
                 };

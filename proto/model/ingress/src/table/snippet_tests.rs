@@ -69,11 +69,13 @@ fn snippets_respond_and_rewrite_as_in_nginx() {
         // The first matching `allow` or `deny` decides.
         ("allow 192.0.2.1; deny all;", "/", "web /"),
         ("allow 10.0.0.0/8; deny all;", "/", "403"),
+        // The rewritten path `/b` is outside the `location`, so the outer `deny` applies.
         ("deny all; location /a { allow all; rewrite ^ /b last; }", "/a", "403"),
         ("location = /dav { return 301 $scheme://${host}/a; }", "/dav", "301 https://a/a"),
         // The status 444, on which nginx closes the connection, becomes 403.
         ("if ($request_uri ~ ^/admin) { return 444; }", "//%61dmin", "403"),
         ("if ( $uri ~ '^/old/(.*)' ) { return 308 /$1; }", "/old/a%0d", "308 https://a/a%0D"),
+        // `outcome` sends the header `x-a` twice, and the second value is `bot`.
         ("if ($http_x_a ~ bot) { set $b 1; } if ($b) { return 410; }", "/", "410"),
         ("if ($arg_a != \"\") { return 410; }", "/", "web /"),
         ("if ($arg_a) { return 410; }", "/?A=1", "410"),
@@ -82,7 +84,7 @@ fn snippets_respond_and_rewrite_as_in_nginx() {
         ("rewrite ^(/a)$ $1/ permanent;", "/a?q", "301 https://a/a/?q"),
         ("rewrite ^/a /b?c last; rewrite ^/a /d;", "/a?q", "web /b?c&q"),
         ("rewrite ^/v2/([^\\/]*) /other/$1;", "/v2/a", "other /other/a"),
-        // Nor must it evade an access restriction.
+        // A rewrite must not evade an access restriction.
         ("rewrite ^/x/(.*) /$1;", "/x/private", "Closed"),
         ("rewrite ^/x/(.*) /$1; location /b { deny all; }", "/x/b", "403"),
         ("gzip on; server_tokens off; add_header A $upstream_addr;", "/", "web /"),
@@ -162,8 +164,11 @@ fn headers_are_edited() {
         ("more_set_headers 'A: $req_id' \"B: c;\nd\"; more_clear_headers C;", 500, "a: 1|c: 1", "a: id|b: c; d"),
         ("add_header A 2; add_header B 2; proxy_hide_header B;", 200, "a: 1|b: 1", "a: 1|a: 2|b: 2"),
         ("add_header A 1; add_header B 1 always; add_header Content-Length 1 always;", 404, "", "b: 1"),
+        // As in nginx, a block with its own `add_header` inherits no outer one.
         ("if ($host) { add_header A inner; } add_header B outer;", 200, "", "a: inner"),
+        // An empty value removes the header, also in its spelling with underscores.
         ("proxy_set_header X-User ''; proxy_set_header Connection upgrade;", REQUEST, "x-user: a|x_user: a", ""),
+        // An invalid `Host` is ignored. `Variables::of` gives the server as `a.test:8443`.
         ("proxy_set_header Host 'a b'; proxy_set_header A $server_port;", REQUEST, "host: a", "host: a|a: 8443"),
         ("upstream-vhost=$service_name.$namespace:$service_port", REQUEST, "host: a", "host: web.n:80"),
         ("proxy-redirect-from=http://b/|proxy-redirect-to=https://$host/", 302, "location: http://b/c|refresh: 1; url=http://b/", "location: https://a.test/c|refresh: 1; url=https://a.test/"),

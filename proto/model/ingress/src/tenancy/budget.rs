@@ -3,8 +3,8 @@
 //! rules of an Ingress are *served* in order until the budget is used up, and the rest are ignored.
 //!
 //! No cost may rise in a later release, or an upgrade would stop serving rules of a namespace whose
-//! budget is full. Support for nginx snippets and host aliases was added later, so they have a
-//! [separate budget](crate::tenancy::extras).
+//! budget is full. Charging for nginx snippets and host aliases, which were added later, would
+//! have raised costs, so they have a [separate budget](crate::tenancy::extras).
 
 use std::collections::HashSet;
 
@@ -58,10 +58,12 @@ pub fn cost(ingress: &Ingress) -> usize {
 /// An Ingress that was stored by a release without budgets may keep its current cost, even if that
 /// exceeds the budget.
 pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usize> {
+    // An Ingress whose class belongs to another controller is not limited.
     let spec = new.spec.as_ref().filter(|_| is_recorded_as_ours(new))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
     let free = BUDGET.saturating_sub(others);
-    // The index of the first rule that does not fit is also the number of rules that fit.
+    // The index of the first rule that does not fit is also the number of rules that fit. If
+    // all rules fit, there is no such index, and `?` returns `None`.
     let first_rule_over = |room: usize| totals(new, spec, rules).position(|total| total > room);
     let fitting_rules = first_rule_over(free)?;
     if let Some(old) = old
@@ -75,8 +77,9 @@ pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usiz
     Some(fitting_rules)
 }
 
-/// Whether the Ingress was stored by a release without budgets. Later releases record a *rank* for
-/// each host: the revision that added it. Without that record, the rank is the creation time.
+/// Whether the Ingress was stored by a release without budgets. Later releases record in an
+/// annotation the revision that added each host, which is called the host's *rank*. If that
+/// annotation is missing, `claims::ranks` returns the Ingress's creation time instead.
 fn predates_budgets(ingress: &Ingress) -> bool {
     let mut ranks = claims::ranks(ingress).into_values();
     ranks.any(|rank| rank == claims::created(ingress))
@@ -251,6 +254,7 @@ mod tests {
             let mut ingress: Ingress = serde_json::from_value(json!({"spec": spec})).unwrap();
             ingress.metadata.annotations = Some([(key, value.to_owned())].into());
             assert_eq!(limit(&ingress, None, others), None, "{name}");
+            // With one byte less, the second of the two rules no longer fits.
             assert_eq!(limit(&ingress, None, others + 1), Some(1), "{name}");
         }
     }

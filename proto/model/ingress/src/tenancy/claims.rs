@@ -23,8 +23,8 @@ use crate::tenancy::served;
 /// ranks by a creation time, and one claim from the latest write.
 ///
 /// The rank of each alias follows as a run with count 0. Earlier releases, which have no aliases,
-/// ignore such runs. Those releases also overwrite the annotation on every write, so a tenant
-/// cannot forge an alias's rank there either (ADR 78).
+/// ignore such runs. Every release overwrites this annotation on each write. So a tenant cannot
+/// forge an alias's rank, even by writing through a server of an earlier release (ADR 78).
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
 /// The rank of a claim from the latest write. It stands for the object's `resourceVersion`, which
 /// is not known before the object is stored.
@@ -81,6 +81,7 @@ fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
     let Some((spec, rules)) = served::part(ingress) else {
         return claims;
     };
+    // An Ingress without any rules counts as having a rule without a host.
     let mut has_hostless = rules.is_empty();
     for rule in rules {
         match rule.host.as_deref().unwrap_or_default() {
@@ -121,6 +122,8 @@ pub(crate) fn ranks(ingress: &Ingress) -> BTreeMap<Claim<'_>, Rank> {
     claims.into_iter().zip(ranks).collect()
 }
 
+/// The aliases of the served rules. There are none if the API server has disabled the Ingress's
+/// extras (its aliases and nginx snippets), because they exceed their budget.
 pub(crate) fn served_aliases(ingress: &Ingress) -> BTreeMap<String, Alias> {
     served::part(ingress)
         .filter(|_| !served::extras_are_disabled(ingress))
@@ -184,7 +187,8 @@ pub fn has_new(ingress: &Ingress) -> bool {
 }
 
 /// Writes the annotation on `new`, overwriting what the client sent. The claims of `old` keep their
-/// ranks. A new claim gets the rank that `inherited` returns, or else the revision of this write:
+/// ranks. For a new claim, `inherited` returns the rank with which the namespace has already made
+/// the same claim. If there is no such rank, the claim gets the revision of this write:
 ///
 /// ```text
 /// revision 5 creates the Ingress with a.test:  newx1
@@ -250,7 +254,8 @@ mod tests {
             ("www.a.test".into(), Rank::Revision(9)),
         ];
         assert_eq!(alias_ranks(&old), expected.into());
-        // Columns: the annotation before and after a write.
+        // Columns: the annotation before and after a write. The two aliases rank as new if the
+        // annotation has no runs for them.
         for (before, after) in [
             ("r7x1,r8x0,r9x0", "r7x1,r8x0,r9x0"),
             ("r7x1", "r7x1,newx0,newx0"),
@@ -285,8 +290,11 @@ mod tests {
         // The Ingress has six claims. Each annotation has another number of ranks, or is malformed.
         for text in ["r1x5", "r1x7", "r1x99999999999999", "éx6", "x6", ""] {
             ingress.metadata.annotations = Some([(ANNOTATION.into(), text.into())].into());
-            let by_age = |rank| rank == Rank::Created(1_767_225_600);
-            assert!(ranks(&ingress).into_values().all(by_age), "{text}");
+            let is_creation_time = |rank| rank == Rank::Created(1_767_225_600);
+            assert!(
+                ranks(&ingress).into_values().all(is_creation_time),
+                "{text}"
+            );
         }
     }
 }

@@ -193,8 +193,8 @@ impl Compiler {
     /// Compiles `set $variable value`. The step refers to the variable by its index in `variables`.
     fn set(&mut self, variable: &str, value: &str) -> Parsed<Step> {
         let name = variable.strip_prefix('$').ok_or(UNSUPPORTED)?;
-        // Reject ingress-nginx's own variables, which choose the backend and the authentication
-        // service.
+        // A snippet may not set a variable that templates already know. Nor may it set those of
+        // ingress-nginx, which choose the backend and the authentication service.
         let is_built_in = Template::parse(variable).is_ok()
             || ["proxy_", "pass_", "auth_", "limit_"]
                 .iter()
@@ -202,6 +202,7 @@ impl Compiler {
         if !self.variables.iter().any(|known| known == name) {
             self.variables.push(name.into());
         }
+        // A variable beyond the limit has no position, which is an error below.
         let position = self
             .variables
             .iter()

@@ -108,8 +108,8 @@ impl<'a> Run<'a> {
         Ok(self.run_location(snippet, "")?.unwrap_or(Flow::Continue))
     }
 
-    /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as
-    /// `rule_path`, the path of the matched rule.
+    /// Runs a `server-snippet`. In nginx, the matched rule is itself a location with the prefix
+    /// `rule_path`, and the longest prefix wins. So the snippet's shorter prefixes are ignored.
     pub fn server_snippet(&mut self, snippet: &Snippet, rule_path: &str) -> Result<Flow, Refusal> {
         self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
         let flow = self.run_block(&snippet.block)?;
@@ -198,6 +198,7 @@ impl<'a> Run<'a> {
 
     /// Applies a block's `allow` and `deny` directives and its headers, and runs `steps`.
     fn run_block_with_steps(&mut self, block: &Block, steps: &[Step]) -> Result<Flow, Refusal> {
+        // The first `allow` or `deny` that matches the client decides. `all` has no range.
         if !block.access.is_empty() {
             let client = &self.request.client;
             let first = block
@@ -212,11 +213,11 @@ impl<'a> Run<'a> {
         // The edits must end up in this order: the earlier ones, this block's, and then those of
         // nested `if` blocks. But this block's headers can be expanded only after the steps have
         // set the variables. So collect the edits of the steps separately, and append them last.
-        let outer = std::mem::take(&mut self.edits);
+        let earlier_edits = std::mem::take(&mut self.edits);
         let flow = self.run_steps(steps)?;
-        let inner = std::mem::replace(&mut self.edits, outer);
+        let edits_of_steps = std::mem::replace(&mut self.edits, earlier_edits);
         self.headers(&block.headers)?;
-        self.edits.nest(inner)?;
+        self.edits.nest(edits_of_steps)?;
         Ok(flow)
     }
 
@@ -283,6 +284,7 @@ impl<'a> Run<'a> {
     fn holds(&mut self, condition: &Condition) -> Result<bool, Refusal> {
         let value = match &condition.subject {
             Subject::Path => self.path()?,
+            // This is `$request_uri`, which a `rewrite` does not change.
             Subject::Target => self.sent.into(),
             Subject::Other(template) => self.expand(template)?.into(),
         };
