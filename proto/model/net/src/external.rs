@@ -88,8 +88,8 @@ pub fn record(
         new_keys.contains(key) || (is_special && !new_keys.is_empty())
     });
     let has_added = !new_keys.is_subset(&old_keys);
-    // A new Service's claims date from its creation, and need no entries. The time 0 makes an
-    // `INGRESS` entry apply to all of them.
+    // A new Service's claims date from its creation, and need no entries. If such a Service gets an
+    // `INGRESS` entry below, that entry has the time 0, which is earlier than all of the claims.
     let claimed_at = if old.is_some() { now } else { 0 };
     if old.is_some() {
         entries.extend(
@@ -110,8 +110,8 @@ pub fn record(
         // The Service does not compete with the Ingress proxy.
         entries.remove(INGRESS);
     } else if has_added {
-        // The new claims lose to the proxy. Keep an earlier time, or the claims that already lost
-        // would now win.
+        // The new claims lose to the proxy. An existing `INGRESS` entry keeps its time. With a
+        // later time, claims that have already lost would seem older than the Ingresses, and win.
         entries.entry(INGRESS.to_owned()).or_insert(claimed_at);
     }
     write_annotation(new, &entries);
@@ -136,8 +136,9 @@ fn write_annotation(service: &mut Service, entries: &BTreeMap<String, i64>) {
 }
 
 /// The annotation keys for the Service's external IPs and, if it has any, for its ports. An address
-/// that nodes do not forward, such as one of a headless Service, is left out. Otherwise it could
-/// become the oldest claim while it is unused.
+/// that nodes do not forward, such as one of a headless Service, is left out. Otherwise a
+/// Service could list an address without using it, wait until another Service uses the address, and
+/// then take it over with the older claim.
 fn keys(service: &Service) -> BTreeSet<String> {
     let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
     let spec = service.spec.iter();
@@ -177,13 +178,16 @@ mod tests {
             // The claim is older than the Ingress, so it does not lose.
             ("10.0.0.1 80; 10.0.0.1 80 ingress", ""),
             ("10.0.0.1 80 ingress", "ingress=0"),
+            // The entry is removed when no Ingress is left.
             ("10.0.0.1 80 ingress; 10.0.0.1 80", ""),
+            // In these two cases, the first write claims nothing, so the port is dated 2 as well.
             ("81; 10.0.0.1 81; 10.0.0.1 81", "10.0.0.1=2,TCP/81=2"),
             ("10.0.0.1 81 idle; 10.0.0.1 81", "10.0.0.1=2,TCP/81=2"),
             (
                 "10.0.0.1 80; 10.0.0.1 80 443 ingress",
                 "TCP/443=2,ingress=2",
             ),
+            // A removed address loses its entry.
             ("10.0.0.1 81; 10.0.0.1 10.0.0.2 81; 10.0.0.1 81", ""),
         ] {
             let mut stored: Option<Service> = None;
