@@ -39,7 +39,8 @@ pub enum Quantities {
 
 /// How Go writes the zero values of a struct's fields.
 struct Zeros {
-    /// The JSON of the struct's own zero value, unless that is `{}`.
+    /// The JSON that Go writes for an empty struct: the fields without `omitempty`, each with its
+    /// zero value. It is `None` if that JSON is `{}`.
     written: Option<Tape<'static>>,
     /// The fields that Go omits when they are zero.
     omitted: Vec<&'static str>,
@@ -116,8 +117,8 @@ fn equal_numbers(a: Node<'_>, b: Node<'_>) -> bool {
         node.text().parse::<Number>().ok()
     };
     match (number(a), number(b)) {
-        // Two integers with different text are unequal, even if they round to the same float. So at
-        // least one number must be a float.
+        // Two different large integers can round to the same float. Comparing as floats is
+        // therefore valid only if at least one of the numbers is written as a float.
         (Some(a), Some(b)) => a.as_f64() == b.as_f64() && (a.is_f64() || b.is_f64()),
         _ => false,
     }
@@ -135,20 +136,21 @@ pub(crate) fn differing_members<'a>(
     // Complete each object with the members of `zero` that it lacks. `outer_join` pairs two sorted
     // lists of members by name, with `None` for a side that lacks the name.
     let [old, new] = [old, new].map(|object| {
-        let defaults = if object.is_some_and(Node::is_object) {
+        let zero_if_object = if object.is_some_and(Node::is_object) {
             zero
         } else {
             None
         };
-        let default_members = defaults.into_iter().flat_map(Node::members);
-        let members = outer_join(written_members(object, zero, ignored), default_members);
-        members.filter_map(|(name, (own, default))| Some((name, own.or(default)?)))
+        let zero_members = zero_if_object.into_iter().flat_map(Node::members);
+        let members = outer_join(written_members(object, zero, ignored), zero_members);
+        members.filter_map(|(name, (own, zero_member))| Some((name, own.or(zero_member)?)))
     });
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
 }
 
-/// Returns an object's members in key order, without the `ignored` and the unset ones. A member is
-/// unset if it is `null` or `[]`, and the type's `zero` value has `null` for it.
+/// Returns an object's members in key order, without the `ignored` and the unset ones. Go writes
+/// some unset fields as `null`, and the type's `zero` value shows which. Such a member counts as
+/// unset if it is `null` or `[]`.
 fn written_members<'a>(
     object: Option<Node<'a>>,
     zero: Option<Node<'a>>,

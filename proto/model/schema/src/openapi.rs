@@ -248,7 +248,7 @@ pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool
     }
 }
 
-/// The v2 document of the built-in kinds.
+/// The v2 document of the built-in kinds. Gnostic is the protobuf encoding of OpenAPI.
 fn built_in_v2(protobuf: bool) -> &'static Document {
     static JSON: OnceLock<Document> = OnceLock::new();
     static PROTOBUF: OnceLock<Document> = OnceLock::new();

@@ -16,6 +16,7 @@ use crate::facts::Facts;
 
 /// All types of one API, addressed by definition (`io.k8s.api.apps.v1.Deployment`).
 pub struct Schema {
+    /// The types. Each is a node of the type tree, and its `id` is its index here.
     nodes: Vec<Shape>,
     by_definition: HashMap<Box<str>, u32>,
     granular_copies: Vec<GranularCopy>,

@@ -2,8 +2,8 @@
 //! differently, such as `1Gi` and `1024Mi`. Once the respellings are resolved, the objects can be
 //! decoded into Rust types and compared with `==`.
 //!
-//! A new zero value that Go would omit, such as `subPath: ""`, is also found, even if there is no
-//! old object. Resolving such a value removes it, so that it is not stored.
+//! Kubernetes's Go encoder omits some zero values, such as `subPath: ""`. Such a value in the new
+//! object is also found, even if there is no old object. Resolving removes it, so it is not stored.
 //!
 //! [`respellings`] walks both objects, and [`Respelling::resolve`] then fixes each finding:
 //!
@@ -35,8 +35,9 @@ impl Respelling {
         self.path.iter().filter_map(Value::as_str)
     }
 
-    /// Whether [`Self::resolve`] changes the old object instead of the new one. That is the case
-    /// for a quantity: the only string that two objects can both have and spell differently.
+    /// Whether [`Self::resolve`] changes the old object instead of the new one. That happens only
+    /// for a quantity. If both objects have the value and it is a string, it must be a quantity,
+    /// because no other strings are equal when their text differs.
     pub fn changes_old(&self) -> bool {
         self.old.is_some() && self.new.as_ref().is_some_and(Value::is_string)
     }
@@ -148,7 +149,7 @@ fn compare_members(
     path: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
-    // The members that Go writes for an empty struct of this type.
+    // Go writes some members even for an empty struct, such as a container's `resources: {}`.
     let empty_struct = old.and_then(|_| zero_value(ty));
     // Skip the type fields of the root, and the metadata that no field manager can own.
     let ignored = match path {
@@ -172,6 +173,7 @@ fn compare_members(
         };
         is_omitted(member, ty) || in_empty_struct.is_some_and(equals_member)
     };
+    // List the members in key order, without the ignored and the unset ones.
     let old_members = written_members(old, empty_struct, ignored);
     let new_members = written_members(Some(new), empty_struct, ignored);
     // `pair` has the old and the new member of this name. Either may be missing.
@@ -187,8 +189,8 @@ fn compare_members(
             (None, Some(new)) if is_zero(new) => {
                 found.push(respelling(member_path, None, Some(new)))
             }
-            // The member has changed to a value that Go omits, so it is removed from the new
-            // object.
+            // The member has changed to a value that Go omits. The old value is recorded as `None`,
+            // so that `resolve` removes the member from the new object.
             (_, Some(new)) if is_omitted(new, ty) => {
                 found.push(respelling(member_path, None, Some(new)))
             }

@@ -127,15 +127,15 @@ fn restore_unowned_metadata(result: &mut Value, live: &Value, applied: &Value) {
 }
 
 /// Removes the fields that the manager no longer sends, which are those in `previous` but not in
-/// `applied`. A field that another manager owns is kept.
+/// `now_applied`. A field that another manager owns is kept.
 fn prune(
     merged: Value,
     previous: &FieldSet,
-    applied: &FieldSet,
+    now_applied: &FieldSet,
     others: &[Entry],
     ty: TypeRef<'_>,
 ) -> Value {
-    if previous.clone().minus(applied).is_empty() {
+    if previous.clone().minus(now_applied).is_empty() {
         return merged;
     }
     // The sets include the parents of their fields, so that a struct is removed together with its
@@ -148,25 +148,27 @@ fn prune(
 
     let mut previously_applied = with_parents(previous);
     // `metadata` itself must never be removed, even with its last owned field. `metadata` also
-    // holds fields without an owner, such as `resourceVersion` and some finalizers.
+    // holds fields without an owner, such as `resourceVersion` and some finalizers. Clearing
+    // `is_member` takes `metadata` out of the set, and leaves its children in it.
     if let Some(metadata) = previously_applied.children.get_mut("f:metadata") {
         metadata.is_member = false;
     }
-    let mut still_owned = applied.clone();
+    let mut still_owned = now_applied.clone();
     for other in others {
         still_owned.union(&other.fields);
     }
 
-    // As in Kubernetes, two trial removals narrow down the set of fields to remove. A trial shows
-    // which fields are really lost, since removing a field also removes its children.
+    // Removing a field also removes its children, which another manager may own, or nobody. So, as
+    // in Kubernetes, two trial removals on copies of the object show which fields would be lost.
+    // The first trial removes everything that the manager applied last time.
     let first_trial = merged_without(&previously_applied);
     let lost_in_first = merged_fields.clone().minus(&fields_of(&first_trial));
-    // Spare the fields that some manager still owns.
+    // The second trial removes only those of the lost fields that no manager owns any more.
     let unowned = lost_in_first.minus(&with_parents(&still_owned));
     let second_trial = merged_without(&unowned);
     let lost_in_second = merged_fields.minus(&fields_of(&second_trial));
-    // Spare the fields that the manager never applied, such as defaults. They were lost only
-    // together with a parent, which may now stay.
+    // The second trial also loses fields that the manager never applied, such as defaults. These
+    // must stay if their parent stays. So the real removal takes only previously applied fields.
     merged_without(&lost_in_second.intersection(&previously_applied))
 }
 

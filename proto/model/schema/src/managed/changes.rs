@@ -4,6 +4,8 @@
 //! Fields are named by their keys in FieldsV1, the format of `managedFields`, such as `f:spec` or
 //! `k:{"name":"web"}`. A [`Scope`] limits the comparison to the fields that the write can own.
 //!
+//! A [`Node`] is a JSON value, and the *members* of a JSON object are its named values.
+//!
 //! The order of a list's items is not a field, so two objects can differ although no field has
 //! changed. Upstream: `structured-merge-diff/v6/typed/compare.go`.
 
@@ -186,11 +188,12 @@ impl Changes {
     }
 
     /// Compares the old and the new value of one field. `None` in `pair` means that the value is
-    /// absent.
+    /// absent. `cursor` tracks the field's position in the scope, to skip children outside it.
     fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, cursor: ScopeCursor) -> Change {
         let (old, new) = pair;
         let values = || old.into_iter().chain(new).filter(|value| !value.is_null());
         let first_child = self.pending.len();
+        // Compare an object or a list child by child if its children can have separate owners.
         match ty.shape() {
             Shape::Struct { atomic: false, .. }
             | Shape::Map { atomic: false, .. }
@@ -302,6 +305,8 @@ impl Changes {
             (None, None) => Change::default(),
             pair => self.compare(pair, item_type, cursor),
         };
+        // If the new list has duplicates, that field was written. If only the old list had them,
+        // the field was removed, and a single item that remains counts as newly added.
         let (had_duplicates, has_duplicates) = (old.len() > 1, new.len() > 1);
         if has_duplicates {
             change.is_written = true;

@@ -70,7 +70,8 @@ impl Entry {
             time: Some(text("time"))
                 .filter(|time| !time.starts_with('-'))
                 .unwrap_or_default(),
-            // The root of the tree of fields is the object itself, which no manager owns.
+            // `is_member` says that the manager owns this node of the tree of fields. The root is
+            // the object itself, which no manager owns.
             fields: FieldSet {
                 is_member: false,
                 ..FieldSet::decode(&value["fieldsV1"])

@@ -29,17 +29,19 @@ pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
 /// manager has no entry left in `scale`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
-    let mut new_owners = translated_owners(scale, &singleton(REPLICAS), path, api_version);
+    let mut owners_to_add = translated_owners(scale, &singleton(REPLICAS), path, api_version);
     let mut parent_entries = entries_of(parent);
     let replicas = singleton(path);
     let scale_entries = entries_of(scale);
-    // Decide for each old owner of the field whether it keeps the field.
+    // Decide for each owner of the field in `parent` whether it keeps the field. An owner that is
+    // also in `owners_to_add` is removed from there, so that it does not get a second entry.
     for entry in parent_entries
         .iter_mut()
         .filter(|entry| owns(entry, &replicas))
     {
-        // An earlier update of the subresource in another API version loses the field. An entry in
-        // this request's version replaces it.
+        // This entry may record an update of `/scale` in another API version of the workload. Such
+        // an entry loses the field. If its manager still owns the field in the Scale, the manager
+        // gets a new entry in the current version after the loop.
         let changes_version =
             !entry.is_apply && entry.subresource == "scale" && entry.api_version != api_version;
         if changes_version {
@@ -51,31 +53,32 @@ pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
                 && other.is_apply == entry.is_apply
                 && other.subresource == entry.subresource
         };
-        match new_owners.iter().position(is_same) {
-            // The manager still owns the field. It needs no second entry, only the new time.
-            Some(index) => entry.time = new_owners.swap_remove(index).time,
-            // The manager still has an entry in the Scale, so it keeps the field.
+        match owners_to_add.iter().position(is_same) {
+            // The manager owns the field in the Scale too, so only the time is updated.
+            Some(index) => entry.time = owners_to_add.swap_remove(index).time,
+            // The manager has an entry in the Scale, but for other fields. It keeps the field.
             None if scale_entries.iter().any(is_same) => {}
+            // The write has removed the manager from the Scale.
             None => entry.fields.subtract(&replicas),
         }
     }
-    // The remaining managers did not own the field before.
-    parent_entries.append(&mut new_owners);
+    // These owners in the Scale have not been matched with an entry of `parent`.
+    parent_entries.append(&mut owners_to_add);
     entries::put(parent, entries::encode(parent_entries));
 }
 
-/// Returns the entries of `object` that own `replicas`, rewritten to own only the field at `path`,
-/// in `api_version`.
+/// Returns the entries of `object` that own `source_field`, rewritten to own only the field at
+/// `target_path`, in `api_version`.
 fn translated_owners(
     object: &Value,
-    replicas: &FieldSet,
-    path: &str,
+    source_field: &FieldSet,
+    target_path: &str,
     api_version: &str,
 ) -> Vec<Entry> {
     let mut owners = entries_of(object);
-    owners.retain(|entry| owns(entry, replicas));
+    owners.retain(|entry| owns(entry, source_field));
     for entry in &mut owners {
-        entry.fields = singleton(path);
+        entry.fields = singleton(target_path);
         api_version.clone_into(&mut entry.api_version);
     }
     owners

@@ -221,8 +221,8 @@ fn is_owned(field: Node<'_>) -> bool {
 }
 
 /// Appends the FieldsV1 of what a manager owns within one field after the write. `owned` is what
-/// the manager owned in that field before, and `change` is the write's effect on the field. Returns
-/// false if the manager owns nothing there any more.
+/// the manager owned in that field before. `change` is that field's node in the tree `changes`.
+/// Returns false if the manager owns nothing there any more.
 fn write_fields(
     out: &mut String,
     owned: Option<Node<'_>>,
@@ -230,29 +230,33 @@ fn write_fields(
     change: &Change,
     is_writer: bool,
 ) -> bool {
+    // A field that the write set belongs only to the writer. Any other field keeps its owner,
+    // unless the write removed the field.
     let owns_itself = if change.is_written {
         is_writer
     } else {
         !change.is_removed && owned.is_some_and(is_owned)
     };
     out.push('{');
-    let start = out.len();
+    let marker_start = out.len();
     if owns_itself {
         out.push_str(SELF_MARKER);
     }
     let children_start = out.len();
     let children = owned.into_iter().flat_map(Node::members);
     let children = children.filter(|(key, _)| *key != ".");
-    // Only the writer can gain fields. For any other manager, only the fields that it owns are
-    // looked up in the changes, so a large change stays cheap even with many entries.
+    // Only the writer can gain fields, so only for the writer does the loop visit both the owned
+    // and the changed children (`outer_join`). For any other manager it visits just the owned
+    // children, and looks each up in the changes. That keeps a large change cheap even with many
+    // entries.
     let written = is_writer.then(|| changes.children(change));
     for (key, (owned_child, child_change)) in outer_join(children, written.into_iter().flatten()) {
         if let Some(child_change) = child_change.or_else(|| changes.child(change, key)) {
             // The write changed this child. Write it, and undo that if nothing in it is owned.
-            let before = out.len();
+            let member_start = out.len();
             begin_member(out, key);
             if !write_fields(out, owned_child, changes, child_change, is_writer) {
-                out.truncate(before);
+                out.truncate(member_start);
             }
         } else if let Some(untouched) = owned_child {
             untouched.copy_member(out);
@@ -261,7 +265,7 @@ fn write_fields(
     let owns_children = out.len() > children_start;
     if !owns_children {
         // An owned leaf is written as `{}`, without the marker.
-        out.truncate(start);
+        out.truncate(marker_start);
     }
     out.push('}');
     owns_itself || owns_children

@@ -50,8 +50,8 @@ fn is_struct_field(ty: TypeRef<'_>, key: &str) -> bool {
     ty.field(key).is_some()
 }
 
-/// The FieldsV1 key of a list item: its key fields in a list of type `map`, its value in a `set`,
-/// and otherwise its index.
+/// The FieldsV1 key of a list item: its key fields (`k:`) in a list of type `map`, its value (`v:`)
+/// in a `set`, and otherwise its index (`i:`).
 fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
     match kind {
         ListKind::Set => format!("v:{item}"),
@@ -81,7 +81,8 @@ fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
     }
 }
 
-/// Every field of a value (upstream's `ToFieldSet`): leaves, items of lists, keys of maps and empty objects.
+/// Every field of a value (upstream's `ToFieldSet`): leaves, items of lists, keys of maps and
+/// empty objects.
 pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> FieldSet {
     let mut set = FieldSet::default();
     match form(value, ty) {
@@ -187,15 +188,15 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
     let (live_keys, applied_keys) = (keys(live), keys(applied));
     let live_items: HashMap<&str, &Value> =
         live_keys.iter().map(String::as_str).zip(live).collect();
-    let repeated = repeated_keys(&live_keys);
+    let repeated_in_live = repeated_keys(&live_keys);
     let in_applied: HashSet<&str> = applied_keys.iter().map(String::as_str).collect();
-    // These are the keys that are in both lists, in the applied order.
-    let mut shared = applied_keys
+    // These keys are in both lists, in the applied order. `live_index` waits at each in turn.
+    let mut expected_keys = applied_keys
         .iter()
         .map(String::as_str)
         .filter(|key| live_items.contains_key(key))
         .peekable();
-    let mut done: HashSet<&str> = HashSet::new();
+    let mut applied_so_far: HashSet<&str> = HashSet::new();
     let mut merged = Vec::with_capacity(live.len() + applied.len());
     let (mut live_index, mut applied_index) = (0, 0);
     while live_index < live.len() || applied_index < applied.len() {
@@ -208,7 +209,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
             }
             // This item is in both lists, but is not the next one in the applied order. Skip it
             // here, because it is merged when `applied_index` reaches it, or already has been.
-            if shared.peek() != Some(&key) {
+            if expected_keys.peek() != Some(&key) {
                 live_index += 1;
                 continue;
             }
@@ -217,16 +218,17 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
             let key = applied_keys[applied_index].as_str();
             // If several live items have this key, the applied item replaces them instead of
             // merging. If a key is applied twice, only the first item is merged with the live one.
-            let may_merge = !done.contains(key) && !repeated.contains(key);
+            let may_merge = !applied_so_far.contains(key) && !repeated_in_live.contains(key);
             let applied_item = &applied[applied_index];
             merged.push(match live_items.get(key) {
                 Some(live_item) if may_merge => merge(live_item, applied_item, ty.item()),
                 _ => applied_item.clone(),
             });
-            done.insert(key);
-            // A new item consumes no live item, so the live list waits at the expected one.
-            if shared.peek() == Some(&key) {
-                shared.next();
+            applied_so_far.insert(key);
+            // If the applied item is also in `live`, both lists move on. If the item is new,
+            // `live_index` stays at the live item that a later applied item matches.
+            if expected_keys.peek() == Some(&key) {
+                expected_keys.next();
                 live_index += 1;
             }
             applied_index += 1;
@@ -266,8 +268,9 @@ pub(crate) fn remove(value: &Value, to_remove: &FieldSet, ty: TypeRef<'_>) -> Op
                     }
                 }
             }
-            // In Kubernetes, the object would also contain the zero values that Go always writes,
-            // such as `time: null`. An object with such values does not count as empty.
+            // Go writes some struct fields even when they are unset, such as `time: null`. If `map`
+            // lacks such a field, the same object in Kubernetes would still contain it. To match
+            // Kubernetes, the object then does not count as empty.
             let mut zeros = zero_value(ty).into_iter().flat_map(Node::members);
             let has_content = !remaining.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
             has_content.then_some(Value::Object(remaining))
@@ -327,6 +330,8 @@ mod tests {
                 "nodeSelector": {"a": "b"},
             },
         });
+        // `command` and `nodeSelector` are atomic, so they have no children. The port's key has the
+        // default `protocol`. A `.` marks a member that also has children.
         assert_eq!(
             field_set(&pod, ty("io.k8s.api.core.v1.Pod")).encode(),
             json!({

@@ -47,6 +47,7 @@ impl Structural {
 
     /// The length in bytes of the shortest JSON value that this schema allows.
     fn min_bytes(&self) -> u64 {
+        // The lengths are those of `true`, `"2000-01-01T00:00:00"`, `"2000-01-01"`, `"0"` and `[]`.
         match (self.kind, self.format()) {
             (Type::Boolean, _) => 4,
             (Type::String, "date-time") => 21,

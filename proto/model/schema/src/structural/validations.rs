@@ -160,8 +160,8 @@ impl Validation<'_> {
         if rule.optional_old_self() {
             old_self = Some(CelValue::optional(old_self));
         }
-        // A transition rule is one that reads `oldSelf`, so it needs an old value. Any other rule
-        // is ratcheted.
+        // A transition rule is one that reads `oldSelf`, so it is skipped if there is no old value.
+        // Any other rule is skipped if the update left the value unchanged.
         let skipped = if parsed.transition {
             old_self.is_none()
         } else {
@@ -182,8 +182,8 @@ impl Validation<'_> {
         ) {
             return Ok(None);
         }
-        // The rule is violated. Its text is the first that is usable of `messageExpression`,
-        // `message`, and the rule itself.
+        // The rule is violated. The error's text is the result of `messageExpression`, if that is
+        // one short line. Otherwise it is the rule's `message`, or else the rule itself.
         let usable =
             |text: &str| (1..=MAX_MESSAGE_BYTES).contains(&text.len()) && !text.contains('\n');
         let expression = match &parsed.message {
@@ -280,6 +280,8 @@ mod tests {
 
     #[test]
     fn rules_see_typed_values_and_errors_have_upstreams_messages() {
+        // In CEL, the fields `a-b` and `in` are escaped as `a__dash__b` and `__in__`. Lists of the
+        // type `set` are compared in any order. An empty `expected` means that there is no error.
         for (rule, expected) in [
             (
                 json!({"rule": "self.a__dash__b / 2.0 == 0.5 && self.__in__ == b'a' && !has(self.nothing)"}),
@@ -323,6 +325,7 @@ mod tests {
             "properties": {"n": {"type": "integer", "x-kubernetes-validations": [{"rule": "self < 5"}, {"rule": "self >= oldSelf"}]}}}});
         let old = json!([{"k": 1, "n": 9}, {"k": 2, "n": 3}]);
         let new = json!([{"k": 2, "n": 2}, {"k": 1, "n": 9}, {"k": 3, "n": 9}]);
+        // Key 2 has decreased. Keys 1 and 3 both violate `self < 5`, but key 1 is unchanged.
         assert_eq!(
             broken(&schema, new, Some(old)),
             "spec[0].n: Invalid value: 2: failed rule: self >= oldSelf\nspec[2].n: Invalid value: 9: failed rule: self < 5"
@@ -332,6 +335,7 @@ mod tests {
     #[test]
     fn rules_share_one_budget() {
         let schema = json!({"type": "string", "x-kubernetes-validations": vec![json!({"rule": "self.contains('a')"}); 200]});
+        // The 200 rules each search 1 MiB. The first that exceeds the budget ends the validation.
         let got = broken(&schema, "a".repeat(1 << 20).into(), None);
         assert_eq!(
             got.matches("running out of cost budget").count(),
