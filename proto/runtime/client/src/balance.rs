@@ -6,9 +6,9 @@
 //! is ready, so that their clients reconnect elsewhere. A server that refuses new connections may
 //! be shutting down gracefully, so it first gets time to finish its responses.
 //!
-//! New connections go to a random ready follower. The leader comes last among the ready servers,
-//! because it is the busiest. Also, if the leader dies, a follower's clients keep their connections
-//! and only see a slower write.
+//! New connections go to a random ready server that is not the Raft leader. The leader comes last
+//! among the ready servers, because it is the busiest. Also, if the leader dies, the clients of the
+//! other servers keep their connections and only see a slower write.
 //!
 //! The [`Fence`] tracks which cluster each server reports, and *admits* only the servers of this
 //! machine's cluster. If a restore or reset has replaced a cluster, the servers of the old cluster
@@ -37,8 +37,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of consecutive failed probes after which a server is gone.
 const FAILURE_THRESHOLD: u32 = 2;
-/// The most connections on one listener. They are shared fairly among source addresses. The node's
-/// daemon and the pods have separate listeners.
+/// The most connections on one listener. They are shared fairly among the clients' IP addresses.
+/// The node's daemon and the pods have separate listeners.
 const MAX_CONNECTIONS: usize = 4096;
 /// How long a client waits while no server can be reached, in case one is restarting.
 const MAX_CLIENT_WAIT: Duration = Duration::from_secs(1);
@@ -51,7 +51,8 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 struct Backend {
     address: String,
     state: Arc<watch::Sender<State>>,
-    /// This machine's address as the server sees it, which reveals NAT.
+    /// This machine's address as the server sees it. If it differs from a connection's local
+    /// address, there is NAT on the path, and the connection needs more frequent keepalives.
     source: watch::Sender<Source>,
     /// All backends share one fence.
     fence: watch::Sender<Fence>,
@@ -62,7 +63,8 @@ impl Backend {
         self.fence.borrow().admits(&self.address)
     }
 
-    /// Tells the fence that the server is down.
+    /// Tells the fence that the server is down. The fence then forgets the server, unless it admits
+    /// it.
     fn report_down(&self) {
         self.fence
             .send_if_modified(|fence| fence.record_failure(&self.address));
@@ -72,9 +74,9 @@ impl Backend {
     fn record_headers(&self, response: &http::response::Parts) {
         let header = |name: &str| response.headers.get(name)?.to_str().ok();
         let cluster = header(caravel_rpc::CLUSTER).and_then(Cluster::parse);
-        // An error such as 429 lacks the cluster header in every release, so it says nothing about
-        // the server's cluster. A success without the header comes from an earlier release, and is
-        // recorded as such.
+        // A missing cluster header has two possible causes. An error such as 429 never has it, and
+        // is ignored. A success without it comes from an earlier release, and the fence must learn
+        // that this server reports no cluster.
         if cluster.is_none() && !response.status.is_success() {
             return;
         }
@@ -429,11 +431,13 @@ async fn until_failover_is_due(backend: &Backend, mut backends: watch::Receiver<
     }
 }
 
+/// Waits until the server is gone, or until `SHUTDOWN_GRACE` after it began to refuse connections.
 async fn until_down_and_drained(mut state: watch::Receiver<State>) {
     let down = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
     let may_be_shutting_down = down.await.is_ok_and(|state| *state == State::Refuses);
     if may_be_shutting_down {
-        // Allow for a graceful shutdown. A killed server has already closed its connections.
+        // Let the server finish its responses. If it was killed instead, this wait delays nobody,
+        // because its connections have already closed.
         sleep(SHUTDOWN_GRACE).await;
     }
 }
