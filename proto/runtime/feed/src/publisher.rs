@@ -5,7 +5,7 @@
 //! A [`Table`] is all those objects at one revision. A stream consists of *batches*
 //! ([`OutgoingBatch`]), each of which takes the node to the current table. The first batch is a recent
 //! table that is already encoded (the *checkpoint*), followed by the changes since then. Each later
-//! batch has only the changes since the previous one.
+//! batch has only the changes since the previous one. A [`Chunk`] is a compressed part of a batch.
 //!
 //! ```text
 //! open(since) -> checkpoint + changes, cursor at v7
@@ -23,7 +23,8 @@ use crate::frame::{self, COMMIT_REPLACE, COMMIT_UPDATE};
 use crate::operation::{Action, Chunk, Encoder};
 use crate::table::Table;
 
-/// A stream ends when the objects that have changed since its last batch have this many bytes.
+/// A stream may lag behind the current table by this many bytes of changed objects. Beyond that,
+/// its version is freed, and the stream has to be opened again.
 pub(crate) const MAX_LAG_BYTES: u64 = 32 << 20;
 /// The most earlier versions that are kept for lagging streams.
 pub(crate) const MAX_VERSIONS: usize = 256;
@@ -94,12 +95,12 @@ pub struct Publisher {
     revision: u64,
     current: Arc<Version>,
     /// The versions that lagging streams are at, oldest first.
-    earlier: Vec<Arc<Version>>,
+    lagging_versions: Vec<Arc<Version>>,
     /// The checkpoint, with the offset of its table.
     checkpoint: Option<(u64, Checkpoint)>,
-    /// The changes from the checkpoint to the current table, as whole objects.
+    /// For `open`: the objects that have changed since the checkpoint, each encoded in full.
     tail: Option<Vec<Chunk>>,
-    /// The changes from an earlier version to the current table, by that version's offset.
+    /// For `advance`: the diffs from an earlier version to the current table, by its offset.
     deltas: BTreeMap<u64, Vec<Chunk>>,
     /// Chunks that no new batch uses, but that a stream may still be sending. The oldest is first.
     outdated: Vec<Chunk>,
@@ -127,7 +128,7 @@ impl Publisher {
             self.outdated.extend(tail);
         }
         let previous = std::mem::replace(&mut self.current, Arc::new(Version { table, offset }));
-        self.earlier.push(previous);
+        self.lagging_versions.push(previous);
         true
     }
 
@@ -157,8 +158,9 @@ impl Publisher {
         // the current table, so there is no known old JSON to send a byte-level diff against.
         let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
         let tail = self.tail.get_or_insert_with(encode_tail);
+        // `checkpoint.since` leaves out the groups of objects that the node already has.
         let chunks = Vec::from_iter(checkpoint.since(since).chain(tail.iter()).cloned());
-        self.delivery(&chunks, COMMIT_REPLACE)
+        self.batch_of(&chunks, COMMIT_REPLACE)
     }
 
     pub fn is_current(&self, cursor: &Cursor) -> bool {
@@ -173,7 +175,7 @@ impl Publisher {
         // `Action::splice` encodes an update as a byte-level diff.
         let encode = || encode_changes(&from.table, to, Action::splice);
         self.deltas.entry(from.offset).or_insert_with(encode);
-        Some(self.delivery(&self.deltas[&from.offset], COMMIT_UPDATE))
+        Some(self.batch_of(&self.deltas[&from.offset], COMMIT_UPDATE))
     }
 
     /// Frees the tables and chunks that no stream needs. If the remaining ones exceed a limit, the
@@ -187,18 +189,18 @@ impl Publisher {
     /// Keeps the versions that a cursor points to, within the limits on lag and on their number.
     fn trim_versions(&mut self) {
         let current_offset = self.current.offset;
-        self.earlier.retain(|version| {
+        self.lagging_versions.retain(|version| {
             let has_cursor = Arc::weak_count(version) > 0;
             has_cursor && current_offset - version.offset <= MAX_LAG_BYTES
         });
-        let surplus = self.earlier.len().saturating_sub(MAX_VERSIONS);
-        self.earlier.drain(..surplus);
+        let surplus = self.lagging_versions.len().saturating_sub(MAX_VERSIONS);
+        self.lagging_versions.drain(..surplus);
     }
 
-    /// Keeps the delta from the newest earlier version, which other streams probably need too. The
-    /// deltas from older versions become outdated.
+    /// Keeps the delta from the newest version that a stream lags at, because other streams are
+    /// probably at that version too. The deltas from older versions become outdated.
     fn trim_deltas(&mut self) {
-        let oldest_kept = self.earlier.last().unwrap_or(&self.current).offset;
+        let oldest_kept = self.lagging_versions.last().unwrap_or(&self.current).offset;
         let kept = self.deltas.split_off(&oldest_kept);
         let older = std::mem::replace(&mut self.deltas, kept);
         self.outdated.extend(older.into_values().flatten());
@@ -218,7 +220,7 @@ impl Publisher {
         self.outdated.drain(..surplus);
     }
 
-    fn delivery(&self, chunks: &[Chunk], commit_type: u8) -> OutgoingBatch {
+    fn batch_of(&self, chunks: &[Chunk], commit_type: u8) -> OutgoingBatch {
         let checksum = self.current.table.checksum();
         OutgoingBatch {
             cursor: Cursor(Arc::downgrade(&self.current)),

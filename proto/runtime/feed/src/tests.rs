@@ -190,15 +190,24 @@ fn a_change_is_encoded_once_without_the_rest_of_its_object() {
 #[tokio::test]
 async fn a_node_notices_a_restored_datastore() {
     let mut restored = table_with_services(100);
-    let mut node = restored.clone();
+    let mut node_table = restored.clone();
     // The node has seen a write that the restored datastore lacks.
-    put(&mut node, Kind::Service, 0, "lost");
+    put(&mut node_table, Kind::Service, 0, "lost");
     // A server that is behind the node sends a full snapshot.
-    let behind = receive(&node, &mut publisher_of(&restored).open(node.revision)).await;
+    let behind = receive(
+        &node_table,
+        &mut publisher_of(&restored).open(node_table.revision),
+    )
+    .await;
     assert!(is_same(&behind.unwrap(), &restored));
-    // A server that is already ahead again sends only changes, so the checksum does not match.
+    // Once the restored datastore has passed the node's revision, the server sends only changes.
+    // The node keeps the lost write, and so its table does not match the batch's checksum.
     restored.revision += 1000;
-    let ahead = receive(&node, &mut publisher_of(&restored).open(node.revision)).await;
+    let ahead = receive(
+        &node_table,
+        &mut publisher_of(&restored).open(node_table.revision),
+    )
+    .await;
     assert!(matches!(ahead, Err(FeedError::Diverged)));
 }
 
@@ -208,9 +217,10 @@ fn buffered_data_is_freed_when_a_stream_lags_too_far_behind() {
     let mut large = vec![0; 1 << 20];
     StdRng::seed_from_u64(0).fill(&mut large[..]);
     for (object_size, max_changes, can_finish_batch) in [
-        // Small objects exceed the limit on the number of versions.
+        // Small objects exceed the limit on the number of versions. Their encoded bytes take little
+        // memory and are kept, so stream 0 can still finish the batch that it has begun.
         (8, MAX_VERSIONS as u64, true),
-        // Objects of 1 MiB exceed the limit on bytes.
+        // Objects of 1 MiB exceed the limit on bytes, so the bytes of that batch are freed too.
         (large.len(), MAX_LAG_BYTES >> 20, false),
     ] {
         let mut store = Table::default();
@@ -328,6 +338,7 @@ async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
         assert_eq!(received, expected, "{case}");
     }
     // Each request's query, and the longest back-off before that request. Jitter may halve it.
+    // `since` becomes 3 only after the second response, because the first batch was truncated.
     for (expected, max_millis) in [
         ("since=0", 0),
         ("since=0", 500),
