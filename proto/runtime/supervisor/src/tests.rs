@@ -95,7 +95,7 @@ async fn restarts_back_off() {
     assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 61, 91]);
 }
 
-/// An auxiliary component does not affect readiness.
+/// A component that is marked `auxiliary`, here `b`, does not affect readiness.
 #[tokio::test(start_paused = true)]
 async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
     with_supervisor(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
@@ -179,8 +179,8 @@ async fn a_poll_that_does_not_return_is_a_stall() {
 async fn the_exit_of_an_essential_component_stops_the_others_gracefully() {
     let stop = CancellationToken::new();
     let flushed = Arc::new(Mutex::new(false));
-    // `flush` needs five seconds after the shutdown begins, and must be given that time. `hung`
-    // never finishes, and must not keep `supervise` from returning.
+    // A `graceful` component gets time to finish at shutdown. `flush` needs five seconds, and must
+    // be given that time. `hung` never finishes, and must not keep `supervise` from returning.
     let flush = Component::restarting(
         "flush",
         (stop.clone(), flushed.clone()),
