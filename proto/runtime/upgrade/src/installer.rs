@@ -175,7 +175,7 @@ impl Installer {
         })
     }
 
-    /// Protects the staged file from changes while a trial, ordered or running, needs it.
+    /// Fails from `Start` until the trial ends, because the trial runs the staged file.
     fn refuse_during_trial(&self) -> Result<(), CallError> {
         if self.order().is_some() || Trial::current().is_some() {
             return Err(CallError::Refused("an upgrade is in progress".to_owned()));
@@ -192,7 +192,8 @@ impl Installer {
         Ok(self.running_checksum.get_or_init(|| found))
     }
 
-    /// Returns why this daemon cannot be upgraded remotely, if there is a reason.
+    /// Returns why this daemon cannot be upgraded remotely, if there is a reason. An `intended`
+    /// obstacle is the administrator's choice, and any other is a fault.
     async fn obstacle(&self) -> Option<Obstacle> {
         let intended = |message| {
             Some(Obstacle {
