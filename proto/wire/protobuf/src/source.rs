@@ -11,10 +11,10 @@
 //! key()   -> "name"       open: [Pod, ObjectMeta]   pending: a string
 //! ```
 //!
-//! This source fails on input that Go's encoder never writes, such as a repeated field whose items
-//! are not adjacent. It also fails on the types with a custom JSON form that CRDs and review kinds
-//! contain. The caller then falls back to transcoding, which gives better errors. The caller must
-//! limit the depth and size.
+//! `ProtobufSource` fails on input that Go's encoder never writes, such as a repeated field whose
+//! items are not adjacent. It also fails on some types in CRDs and review kinds, whose JSON form
+//! differs from their protobuf fields. After a failure the caller falls back to transcoding, which
+//! gives better errors. The caller must limit the depth and size.
 
 use std::borrow::Cow;
 
@@ -131,6 +131,7 @@ impl<'a> ProtobufSource<'a> {
         }
         loop {
             let (container, reader) = self.open.last_mut().ok_or(Error::Truncated)?;
+            // `reader.0` is the container's unread bytes.
             let from_field_start = reader.0;
             let Some((number, value)) = reader.next()? else {
                 // The container has ended. After an inline message, the JSON object continues with
@@ -164,8 +165,9 @@ impl<'a> ProtobufSource<'a> {
                     else {
                         continue;
                     };
-                    // A second occurrence would repeat a key that has already been emitted. Fields
-                    // from index 127 on share the last bit, which at worst causes the fallback.
+                    // Fail if the field occurs again, because its key has already been emitted.
+                    // Fields from index 127 on share the last bit, so two of them look like one
+                    // repeated field. That is harmless, because the caller then transcodes instead.
                     let bit = 1 << index.min(127);
                     if *seen & bit != 0 {
                         return Err(Error::WireType);

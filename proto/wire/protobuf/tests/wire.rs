@@ -111,6 +111,8 @@ fn zero_values_are_omitted_as_go_omits_them() {
             &field(200, &[]),
         ],
     );
+    // The two timestamps differ because only an empty message means "unset". The grace period is a
+    // pointer in Go, so its 0 is kept.
     assert_eq!(
         decoded(&document("v1", "Pod", &[&metadata, &spec])).unwrap(),
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "deletionTimestamp": "1970-01-01T00:00:00Z"},
