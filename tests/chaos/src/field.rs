@@ -25,7 +25,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size in bytes of the objects that fill a disk.
 const BULK_BYTES: usize = 300_000;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After an event that is marked so, the time until the next acknowledged write is measured.
+/// Tells `load.mark` that an event took the leader away. The time from such an event to the next
+/// acknowledged write is measured.
 const LEADER_LOST: bool = true;
 const LEADER_KEPT: bool = false;
 
@@ -48,7 +49,8 @@ pub struct ScenarioRun<'a> {
     /// The number of rounds that `write_bulk` has written. It is `None` unless a disk is full.
     bulk_rounds: Option<usize>,
     backup: Option<restore::Backup>,
-    /// Whether the last `Step::Installing` failed to kill the leader during a snapshot transfer.
+    /// `Step::Installing` tries to kill the leader while a follower receives a snapshot. This is
+    /// true if, in the last try, the follower had already installed the snapshot.
     was_kill_late: bool,
     /// An open watch, which its server must close after losing contact with the leader.
     watch: Option<http::Response<Body>>,
@@ -430,8 +432,8 @@ impl<'a> ScenarioRun<'a> {
     }
 
     /// Resumes a paused server that has requests waiting in its socket. The server may still
-    /// believe that it is the leader. The later check of the log shows whether it responded
-    /// correctly.
+    /// believe that it is the leader. The later check of the load's operations shows whether the
+    /// server responded correctly.
     async fn resume(&mut self, role: usize) -> anyhow::Result<()> {
         let name = self.name(role)?;
         let resume = async {
@@ -565,7 +567,8 @@ impl<'a> ScenarioRun<'a> {
             StartResult::Served => format!("{description}: harmless"),
             StartResult::Refused => format!("{description}: {message}"),
         });
-        // A refusal must blame the files. Restore them, so that the scenario can continue.
+        // A server that refuses to start must blame its files, with one of these words in its
+        // message. The files are then restored, so that the scenario can continue.
         if let StartResult::Refused = start_result {
             let words = ["damaged", "sealed", "keys", "whole"];
             ensure!(

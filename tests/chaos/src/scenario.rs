@@ -284,7 +284,8 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             let mut steps = vec![Step::Roles];
-            // Only the servers that this program starts read the clock file, so restart all.
+            // `Clock` writes an offset to a file. A server reads that file only if this program has
+            // started the server, so restart all of them.
             for role in [FOLLOWER_1, FOLLOWER_2, LEADER] {
                 steps.extend([Step::Stop(role), Step::Start(vec![role]), Step::Ready]);
             }

@@ -21,11 +21,11 @@ const RUN_MILLIS: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
 /// An upper bound on the number of disk changes while the store starts. A start makes about 50.
 const MAX_STEPS: u64 = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A file that an open store always has, so waiting for it takes no time.
+/// A file that an open store always has. Passing it to `run_then_cut` skips the wait for a file.
 const EXISTS_ONCE_OPEN: &str = "guard";
-/// As `min_sectors`, this makes every change to the disk count, and not only syncs.
+/// The `min_sectors` with which `run_until_change` counts every disk change, and not only syncs.
 const EVERY_CHANGE: usize = 0;
-/// About the size of one sled segment.
+/// About the size in disk sectors of a segment, the unit in which sled allocates its file.
 const SEGMENT_SECTORS: usize = 1000;
 
 /// The newest number of each object, by the object's name.
@@ -73,7 +73,7 @@ impl Disk {
     /// Simulates a power failure. Returns a description for the messages of failed assertions.
     fn cut(&mut self) -> String {
         let seed: u32 = rand::random();
-        // The response has three numbers, which the description labels.
+        // The response counts unsynced sectors, lost sectors, and undone directory changes.
         let losses = self.send(&format!("cut {seed}"));
         format!("seed {seed}, sectors unsynced, lost, names: {losses}")
     }
@@ -279,7 +279,8 @@ fn acknowledged_writes_survive_power_failures() {
         return;
     };
     for (done, run_millis) in RUN_MILLIS.iter().cycle().enumerate() {
-        // A slow machine needs more runs to write that many objects.
+        // Stop after the requested number of cuts, but only once the store has over 100 objects. A
+        // slow machine may take up to ten times as many runs to get there.
         let objects = setup.acknowledged.len();
         if done >= cuts(RUN_MILLIS.len()) && objects > 100 {
             break;
@@ -323,8 +324,8 @@ fn a_store_survives_a_power_failure_while_it_writes_large_objects() {
     assert!(!setup.acknowledged.is_empty());
 }
 
-/// Yields the numbers from 1 to `MAX_STEPS`, each repeated `times` times. A step is repeated
-/// because a power failure loses random changes.
+/// Yields the numbers of disk changes after which to cut the power, from 1 to `MAX_STEPS`. Each
+/// number comes `times` times, because two cuts at the same point can lose different changes.
 fn steps(times: usize) -> impl Iterator<Item = u64> {
     (1..=MAX_STEPS).flat_map(move |step| iter::repeat_n(step, times))
 }

@@ -32,7 +32,7 @@ impl ScenarioRun<'_> {
             let mut writes = JoinSet::new();
             for index in 0..CONCURRENT_WRITES {
                 let (client, namespace) = (client.clone(), self.load.namespace().to_owned());
-                // Overwrite the same objects, so that the log grows but the snapshot does not.
+                // Reuse `MIN_WRITES` names, so that later writes enlarge only the log.
                 let object = format!("large-{}", (round * CONCURRENT_WRITES + index) % MIN_WRITES);
                 writes.spawn(
                     async move { client.write_large(&namespace, &object, OBJECT_BYTES).await },
@@ -77,7 +77,8 @@ impl ScenarioRun<'_> {
         let kill_began = self.load.now();
         self.lab.kill(&leader)?;
         self.was_kill_late = installed(self)? > installed_before;
-        // A late kill causes an ordinary failover, which must not count for this scenario.
+        // A late kill causes an ordinary failover, which must not count for this scenario. The step
+        // `InTime` then tries again.
         let measures_recovery = !self.was_kill_late;
         let what = format!("killed {leader} while {name} catches up");
         let killed_at = self.load.mark_since(kill_began, what, measures_recovery);

@@ -157,7 +157,7 @@ impl ScenarioRun<'_> {
         Ok(())
     }
 
-    /// Starts the pod `through`, which must keep running through the restore.
+    /// Starts a pod named `through`, which must keep running through the restore.
     async fn run_container(&self, namespace: &str) -> anyhow::Result<Container> {
         let client = self.any_client()?;
         let pods = format!("/api/v1/namespaces/{namespace}/pods");
@@ -197,6 +197,7 @@ impl ScenarioRun<'_> {
             "nothing was written after the backup"
         );
         self.kill_servers_and_pause_load().await?;
+        // For a fault, the load measures the time until its next acknowledged write.
         let is_fault = true;
         let restored_at = self
             .load
