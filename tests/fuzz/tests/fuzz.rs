@@ -431,6 +431,8 @@ fn metrics_as_text() {
 #[test]
 fn metrics_as_protobuf() {
     // The seeds are two Prometheus MetricFamily messages, each with a name, a type and one sample.
+    // The raw bytes are tags and counts: 0x18 starts the type, 0x08 a count, and 0x09 and 0x11 a
+    // double.
     let family = |name: &[u8], metric_type: u8, value: &[u8]| {
         let label = field(1, &[&field(1, &[b"a"]), &field(2, &[b"b"])]);
         let sample = field(4, &[&label, value]);
