@@ -97,7 +97,8 @@ fn assert_violation(result: Result<(), String>, expected: &str) {
 #[test]
 fn logs_must_match_and_a_restarted_leader_needs_a_new_term() {
     let mut model = Model::default();
-    // All nodes must have the same payload for an entry. The `None` is its unknown predecessor.
+    // All nodes must have the same payload for an entry. `None` means that the ID of the preceding
+    // entry is unknown.
     let fifth = log_id(FIRST_EPOCH, 5);
     model
         .check_logged(NODE_1, None, &fifth, &put("a", "x"))

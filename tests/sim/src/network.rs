@@ -57,7 +57,8 @@ const STALL_POLL: Duration = Duration::from_millis(20);
 /// The most requests that a stream has in flight.
 const MAX_IN_FLIGHT: usize = 128;
 
-/// Waits for `delay`, and then for as long as the link holds its messages back.
+/// Waits for `delay`, and then for as long as the link is stalled. A stalled link holds its
+/// messages back, whereas a cut link loses them.
 async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
     sleep(delay).await;
     while world.network().is_stalled(from, to) {
@@ -193,8 +194,9 @@ impl SimTransport {
         for (delay, reply) in deliveries {
             let (world, bytes, handler) = (world.clone(), bytes.clone(), handler.clone());
             tokio::spawn(async move {
-                // The request takes time for the bandwidth, the distance and its random delay. It
-                // is lost if the link stays cut.
+                // Three things delay the request: limited bandwidth (`transmit`), the distance
+                // between the replicas (`latency`), and the random `delay`. The request is lost if
+                // the link stays cut.
                 transmit(&world, to, bytes.len() as u64).await;
                 let latency = world.network().arrival(from, to) - Instant::now();
                 travel(&world, from, to, delay + latency).await;
@@ -246,7 +248,8 @@ impl SimTransport {
         wire::decode(&response?).map_err(|_| NoResponse::Unknown)
     }
 
-    /// Carries one message of a stream. Returns false if the stream breaks.
+    /// Waits out the random delay of one message of a stream. Returns false if the link is then
+    /// cut, which breaks the stream.
     async fn carry(world: &World, from: u64, to: u64) -> bool {
         let delivery = world.network().delivery();
         world.count(|totals| totals.messages += 1);
@@ -352,7 +355,7 @@ impl Transport for SimTransport {
         };
         let (request_sender, request_receiver) = mpsc::channel(MAX_IN_FLIGHT);
         let (response_sender, response_receiver) = mpsc::channel(MAX_IN_FLIGHT);
-        let (sender_world, error_sender) = (world.clone(), response_sender.clone());
+        let (request_world, error_sender) = (world.clone(), response_sender.clone());
         // A response does not name the leader that it acknowledges. So the first task notes the
         // vote of each request, and the second task passes that vote to `record_append`.
         let latest_vote = Arc::new(parking_lot::Mutex::new(None::<Vote>));
@@ -361,25 +364,25 @@ impl Transport for SimTransport {
         tokio::spawn(async move {
             while let Some(request) = requests.next().await {
                 let bytes = wire::encode(&request);
-                transmit(&sender_world, id, bytes.len() as u64).await;
-                let carried = sender_world.is_alive(from, boot_id)
-                    && SimTransport::carry(&sender_world, from, id).await
-                    && sender_world.is_alive(id, peer_boot_id);
+                transmit(&request_world, id, bytes.len() as u64).await;
+                let carried = request_world.is_alive(from, boot_id)
+                    && SimTransport::carry(&request_world, from, id).await
+                    && request_world.is_alive(id, peer_boot_id);
                 if !carried {
-                    sender_world.trace(format_args!("{from}>{id} appends break"));
+                    request_world.trace(format_args!("{from}>{id} appends break"));
                     let _ = error_sender
                         .send((Instant::now(), Err(broken_stream())))
                         .await;
                     return;
                 }
-                sender_world.trace(format_args!("{from}>{id} appends {}", bytes.len()));
+                request_world.trace(format_args!("{from}>{id} appends {}", bytes.len()));
                 let Ok(request) = wire::decode::<AppendEntriesRequest<TypeConfig>>(&bytes) else {
-                    return sender_world.fail("an append cannot be decoded".into());
+                    return request_world.fail("an append cannot be decoded".into());
                 };
                 *latest_vote_writer.lock() = Some(request.vote);
-                let at = sender_world.network().arrival(from, id);
+                let at = request_world.network().arrival(from, id);
                 if request_sender.send((at, request)).await.is_err() {
-                    sender_world
+                    request_world
                         .trace(format_args!("{from}>{id} appends: the receiver has closed"));
                     return;
                 }
@@ -492,8 +495,8 @@ impl Transport for SimTransport {
         };
         let frames: Vec<_> = snapshot.snapshot.frames().collect();
         let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
-        // The snapshot's data only takes time on the link. `call` then carries just the head, and
-        // the handler gets the frames directly.
+        // The snapshot's data (`frames`) does not go through `call`. Wait as long as the link would
+        // take to send the data, and give it to the handler directly. `call` sends only `head`.
         let sent = timeout(option.hard_ttl(), transmit(&self.world, to.id, bytes)).await;
         sent.map_err(|_| TransportError::from(NoResponse::Unknown))?;
         let world = self.world.clone();

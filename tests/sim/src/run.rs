@@ -169,7 +169,7 @@ async fn simulate(world: World, seconds: u64) {
     end_all_faults(&world).await;
 
     // 5. Check that every watch reaches the last write, that no write was lost, and that the
-    //    history is linearizable. The reset comes last, because it stops the cluster.
+    //    history is linearizable. Last, stop all servers, and rebuild a cluster from one disk.
     let last = write_and_replicate(&world, &mut write_counter).await;
     end_sender.send_replace(last);
     let watchers_done = timeout(RECOVERY_TIMEOUT, async {
@@ -276,10 +276,10 @@ fn begin_fault(
         }
         Fault::Stall { lasts } => {
             if let Some(id) = leader {
-                // The stall needs three unique client numbers, which count up from the time in
-                // milliseconds. Faults are more than 3 ms apart, so no number is used twice.
-                let client = world.now().as_millis() as u64;
-                effects.spawn(stall::stall(task_world, client, id, lasts));
+                // The stall starts three clients of its own, numbered from `first_client`. Faults
+                // are more than 3 ms apart, so numbers that are taken from the time never repeat.
+                let first_client = world.now().as_millis() as u64;
+                effects.spawn(stall::stall(task_world, first_client, id, lasts));
             }
         }
         Fault::Lag { lasts } => {
@@ -412,8 +412,8 @@ async fn heal_after(world: World, lasts: Duration) {
     world.network().heal();
 }
 
-/// From the time `at` on, repeatedly asks the leader to raise the *level*, until that succeeds. The
-/// level is the version of the log entry formats.
+/// The cluster's *level* is the version of its log entry formats. From the time `at` on, this asks
+/// the leader to raise the level to the highest one, until that succeeds.
 async fn raise_level(world: World, at: Instant, end: Instant) {
     sleep_until(at).await;
     while Instant::now() < end {
@@ -507,9 +507,9 @@ where
         if let Some((_, store)) = world.leader() {
             match timeout(Duration::from_secs(6), change(store.members())).await {
                 Ok(Ok(())) => return true,
-                // A deposed leader behind a partition does not know the newest members, so a
-                // consistent read must confirm that this leader is current. A real server uses a
-                // write for this confirmation.
+                // A deposed leader behind a partition would also call a new member unknown. So
+                // believe the answer only after a consistent read, which fails on a deposed leader.
+                // A real server makes the same check with a write.
                 Ok(Err(MemberError::Unknown(_))) => {
                     if store.fresh_snapshot().await.is_ok() {
                         return true;

@@ -20,8 +20,8 @@ use crate::world::World;
 /// The seconds that a server may take to trim entries that it has applied. One request to a hung
 /// follower can postpone the trimming until the request times out after four seconds.
 const GRACE_SECONDS: usize = 7;
-/// The load overwrites this many objects in turn. While the follower is catching up, the load
-/// writes about 8 KB/s.
+/// `check_sick_follower` makes one follower fall behind under a load of writes. The load overwrites
+/// this many objects in turn. While the follower is catching up, the load writes about 8 KB/s.
 const OBJECTS: u64 = 40;
 const OBJECT_BYTES: usize = 3_000;
 const WRITE_EVERY: Duration = Duration::from_millis(400);
@@ -74,7 +74,8 @@ pub(super) async fn check_log_bounds(world: World) {
             if health.slow > 0 || health.hung_until > Some(Instant::now()) {
                 samples.clear();
             }
-            // The oldest sample says which entries are old.
+            // Once the queue is full, its oldest sample is `GRACE_SECONDS` old. The entries that
+            // were applied by then are the old ones.
             let old_index = samples.front().map_or(0, |oldest| oldest.applied_index);
             let (old_log_bytes, object_bytes) = store.log_and_object_bytes(old_index);
             let applied_index = store
@@ -86,8 +87,9 @@ pub(super) async fn check_log_bounds(world: World) {
                 object_bytes,
             });
             if samples.len() > GRACE_SECONDS {
-                // The bound is the limit, plus the largest recent size of all objects or an eighth
-                // of the limit, whichever is more.
+                // A log may exceed its limit by an eighth before it is trimmed. For a follower that
+                // is catching up, it may exceed the limit by the size of all objects. The bound
+                // allows the larger of the two.
                 let peak_bytes = samples
                     .iter()
                     .map(|sample| sample.object_bytes)
@@ -147,7 +149,8 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     let (follower, _) = world.store(sick).context("the follower has stopped")?;
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let elections = world.totals().elections;
-    // A failed write has no revision that the follower could reach.
+    // The follower has caught up when it has the revision of the latest write. The revision is
+    // `None` before the first write and after a failed one, and the loop then continues.
     let has_reached = |revision: Option<u64>| {
         revision.is_some_and(|revision| follower.snapshot().revision().0 >= revision)
     };
