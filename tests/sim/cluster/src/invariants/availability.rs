@@ -70,8 +70,9 @@ impl Availability {
         change: &Change,
     ) -> anyhow::Result<()> {
         let (objects, app) = (&state.objects, change.object.app());
-        // An application comes to rest only at a write of a Lease. That write shows that the
-        // cluster has a quorum, without which the controllers could not have caught up.
+        // Time alone does not bring an application to rest, because the controllers cannot catch up
+        // while the cluster has no quorum. A write of a Lease shows that there is a quorum, so rest
+        // is checked only at such a write.
         if change.object.kind() == "Lease" {
             self.renew_allowances_at_rest();
         }
@@ -82,12 +83,14 @@ impl Availability {
         let app_state = self.0.entry(app.to_owned()).or_default();
         let ready = count_ready(objects, app);
         let minimum = disruption.minimum(objects, app);
-        // Each write to one of the application's objects restarts the wait for rest.
+        // Each write to one of the application's objects restarts the wait for rest. If no further
+        // write follows, the current minimum and the pods missing now become the new allowance.
         let excused = (minimum - ready).max(0);
         app_state.next_rest = statuses_are_current(objects, app).then(|| NextRest {
             at: now() + REST,
             allowance: Allowance { minimum, excused },
         });
+        // Until then, a controller may still act on an older spec, so the lowest minimum applies.
         let allowance = &mut app_state.allowance;
         allowance.minimum = allowance.minimum.min(minimum);
         if !stops_serving(change) {
@@ -166,7 +169,7 @@ impl Disruption {
         match (self, state.deleters.get(pod.uid())) {
             // This matches the ReplicaSet, StatefulSet and DaemonSet controllers.
             (Self::Rollout, Some(deleter)) => !is_evicted && deleter.ends_with("set-controller"),
-            // No controller or user has deleted the pod, so only an eviction can have.
+            // `deleters` records only controllers' and users' direct deletions, and no evictions.
             (Self::Drain, None) => is_evicted,
             _ => false,
         }

@@ -27,6 +27,7 @@ impl Surge {
                 .or_default();
             let is_observed =
                 object["status"]["observedGeneration"] == object["metadata"]["generation"];
+            // The controller has seen the current spec, so earlier values no longer count.
             if is_observed {
                 *highest = 0;
             }
@@ -41,7 +42,8 @@ impl Surge {
         };
         let is_scaled_up = || replicas(object) > change.before.as_ref().map_or(0, replicas);
         let (actual, limit) = match owner.kind() {
-            // One of the Deployment's ReplicaSets was scaled up.
+            // One of the Deployment's ReplicaSets was scaled up. Together, they may have at most
+            // the Deployment's replicas plus `maxSurge`.
             "Deployment" if is_scaled_up() => {
                 let sets = objects
                     .list("ReplicaSet")
@@ -52,7 +54,8 @@ impl Surge {
                     self.highest_replicas[owner.uid()] + surge,
                 )
             }
-            // A pod of the Job was created.
+            // A pod of the Job was created. Terminating pods count towards `parallelism` only if
+            // the Job must wait for a pod to fail before it replaces the pod.
             "Job" if change.before.is_none() => {
                 let counts_terminating = owner["spec"]["podReplacementPolicy"] == "Failed";
                 let pods = objects
@@ -84,6 +87,8 @@ impl Quota {
     pub fn check(&mut self, objects: &Objects, change: &Change) -> anyhow::Result<()> {
         let object = &change.object;
         match (object.kind(), &change.before, self.enforced) {
+            // The quota was updated. A higher limit applies at once, and any other limit applies
+            // when it appears in the status.
             ("ResourceQuota", Some(before), _) => {
                 let limit = text(&object["spec"]["hard"]["pods"]).parse()?;
                 let is_copied_to_status = before["status"]["hard"] != object["status"]["hard"];

@@ -33,8 +33,9 @@ pub struct Evictions {
     silent: BTreeMap<String, Periods>,
     /// For each node, the periods in which it had a NoExecute taint.
     tainted: BTreeMap<String, Periods>,
-    /// For each clock skew in seconds, the last time at which a server had it.
-    skews: BTreeMap<i64, Duration>,
+    /// For each clock skew (a clock's offset from the true time, in seconds), the last time at
+    /// which a server had that skew.
+    skew_last_seen: BTreeMap<i64, Duration>,
 }
 
 /// The periods in which a condition held, as (start, end). The current one has no end.
@@ -76,7 +77,7 @@ impl Evictions {
     pub fn check(&mut self, state: &State, change: &Change) -> anyhow::Result<()> {
         // Servers sort before nodes, so this range selects the servers.
         for (_, skew) in state.skews.range(..HostId::Node(0)) {
-            self.skews.insert(*skew, now());
+            self.skew_last_seen.insert(*skew, now());
         }
         let (object, name) = (&change.object, change.object.name());
         // Whether this write has made `test` true for the object.
@@ -84,8 +85,8 @@ impl Evictions {
             test(object) && !change.before.as_ref().is_some_and(test)
         };
         match object.kind() {
-            // When the leader gives up on a node's pods, it writes the node's Lease without a
-            // `holderIdentity`. That write is not a heartbeat.
+            // The leader also writes a node's Lease, without a `holderIdentity`, when it gives up
+            // on the node's pods. Only a write with a `holderIdentity` is a heartbeat.
             "Lease" if object["spec"]["holderIdentity"].is_string() => {
                 let silent = self.silent.entry(name.to_owned()).or_default();
                 silent.close();
@@ -117,9 +118,9 @@ impl Evictions {
                         .get(object.uid())
                         .is_some_and(|deleter| deleter == "taint-eviction-controller") =>
             {
-                // A new leader uses the start time of the toleration that the previous leader
-                // recorded, by the previous leader's clock (ADR 16). So the eviction may be early
-                // by the difference between the servers' clocks.
+                // The leader records when a toleration starts, by its own clock (ADR 16). A later
+                // leader compares that time with a different clock. So the eviction may be early by
+                // the difference between the servers' clocks since the taint began.
                 let tainted = self.tainted[object.node()].longest_recent();
                 let skew = self.skew_spread(tainted + MAX_WRITE_DELAY);
                 ensure!(
@@ -137,7 +138,7 @@ impl Evictions {
     /// counts as a clock too. For example, the skews -3 and 25 give 28.
     fn skew_spread(&self, window: Duration) -> u64 {
         let (mut least, mut most) = (0_i64, 0_i64);
-        for (&skew, &last_seen) in &self.skews {
+        for (&skew, &last_seen) in &self.skew_last_seen {
             if now() - last_seen <= window {
                 least = least.min(skew);
                 most = most.max(skew);

@@ -1,8 +1,8 @@
 //! Checks fencing. A pod can opt in to being *fenced*: its node stops the pod when the node cannot
 //! renew its Lease, so that a replacement can safely start elsewhere. There are three invariants:
 //!
-//! - `check_failover`: A test database that has opted in commits on another node in time, while its
-//!   own node is down.
+//! - `check_failover`: If the node of a test database that has opted in goes down, the database
+//!   commits transactions again on another node in time.
 //! - `check_justified`: No pod is fenced while its node could have renewed its Lease.
 //! - `check_opted_in`: No pod is fenced unless it has opted in.
 //!
@@ -106,10 +106,13 @@ impl Fencing {
             is_of_node(outage)
                 || (matches!(outage.host, HostId::Server(_)) && is_recent(outage.start))
         });
-        // A write fault affects the writers whose name contains its `writer` string.
+        // A write fault disrupts the API writes of each client whose name contains `writer`.
+        // `LEASE_WRITER` is the name of the client that renews Leases.
         let mut write_faults = state.write_faults.iter();
         let were_renewals_disrupted =
             write_faults.any(|(writer, _, end)| LEASE_WRITER.contains(writer) && is_recent(*end));
+        // Fencing is justified by two incidents, a long outage of the node, a lost quorum, an
+        // injected panic, or a write fault that affects the renewals.
         ensure!(
             incidents.count() > 1
                 || self.outages.iter().filter(is_of_node).any(is_long)
@@ -136,16 +139,16 @@ impl Fencing {
         {
             self.stranded.insert(app.to_owned(), (node, now()));
         }
-        let commit_node = commit_node.filter(|node| !down.contains(node));
-        if let Some(node) = commit_node {
+        let live_commit_node = commit_node.filter(|node| !down.contains(node));
+        if let Some(node) = live_commit_node {
             self.last_nodes.insert(app.to_owned(), node);
         }
-        let Some(&(node, since)) = self.stranded.get(app) else {
+        let Some(&(node, down_since)) = self.stranded.get(app) else {
             return Ok(());
         };
         // The failover is no longer required if the database commits again, if its node is back, or
         // if fencing does not apply to it.
-        if commit_node.is_some()
+        if live_commit_node.is_some()
             || !down.contains(&node)
             || !is_failover_guaranteed(state, app, node)
         {
@@ -167,14 +170,14 @@ impl Fencing {
         }
         let unblocked_at = end_of_scenario_obstacles(state, node)
             .max(*blocked_at)
-            .max(since);
-        // The failover gets extra time for as long as it was blocked, because a controller's
-        // back-off can last as long as the failures before it. If the node goes down at 100 s and
-        // the last obstacle ends at 110 s, the deadline is 110 + 10 + 35 = 155 s.
+            .max(down_since);
+        // A controller that has failed for 10 s may back off for another 10 s before it retries. So
+        // the time for which the failover was blocked is added once more. If the node goes down at
+        // 100 s and the last obstacle ends at 110 s, the deadline is 110 + 10 + 35 = 155 s.
         ensure!(
-            now() <= unblocked_at + (unblocked_at - since) + FAILOVER_TIMEOUT,
+            now() <= unblocked_at + (unblocked_at - down_since) + FAILOVER_TIMEOUT,
             "{app} commits nowhere else, {:?} after node-{node} went down",
-            now() - since
+            now() - down_since
         );
         Ok(())
     }

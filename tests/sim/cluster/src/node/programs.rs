@@ -165,7 +165,8 @@ impl Programs for NodePrograms {
         Ok(())
     }
 
-    /// Runs before the runtime reads a container's state. An injected panic does not fail the run.
+    /// Runs before the runtime reads a container's state, and hangs or panics during a fault. The
+    /// simulator tolerates a panic with `INJECTED_MESSAGE`, so the test run does not fail.
     async fn before_state(&self) {
         match self.runtime_fault() {
             Some(RuntimeFault::Hangs { until }) => sleep(until - now()).await,
@@ -208,7 +209,8 @@ impl Programs for NodePrograms {
     }
 
     fn stats(&self, id: &str) -> Stats {
-        // The simulated traffic is spread over the serving pods.
+        // The simulated traffic would keep `needed_pods` pods busy. It is spread evenly over the
+        // pods that actually serve.
         let cores = {
             let state = self.world.lock();
             let serving_pods = count(state.objects.serving(AUTOSCALED)).max(1);

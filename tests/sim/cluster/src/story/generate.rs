@@ -57,6 +57,7 @@ pub fn story(seed: u64) -> Story {
         setup: Setup {
             seed,
             servers,
+            // The cluster has no deliberate defect.
             sabotage: None,
         },
         steps,
@@ -138,7 +139,8 @@ impl Generator {
     fn operation(&mut self, workload: &Object) -> Operation {
         let app = workload.name().to_owned();
         let replicas = self.0.random_range(0..=5);
-        // Each digit in a pattern below stands for a probability of one tenth.
+        // A random digit selects the operation, so the pattern `1..=4` matches 4 times out of 10.
+        // If the selected operation does not suit the workload, a pod is deleted instead.
         let digit = self.0.random_range(0..10);
         match (workload.kind(), digit) {
             ("Job", 0..=2) | ("CronJob", 0) => Operation::Delete {
@@ -151,6 +153,7 @@ impl Generator {
             },
             // `Protect` makes an admission policy refuse the deletion of finished Jobs.
             ("CronJob", 1..=2) if app == "backup" => Operation::Protect { app },
+            // `Load` sets the traffic to the amount that `pods` pods can serve.
             ("Deployment", 1..=4) if app == AUTOSCALED => Operation::Load { pods: replicas },
             // A workload with one replica has a volume that only one pod may use, so it is not
             // scaled.
@@ -248,7 +251,7 @@ impl Generator {
             11 => Step::Fault(Fault::Pressure { node, seconds }),
             // Half of all container starts fail or time out.
             12 => Step::Fault(Fault::Starts { seconds }),
-            // Both remaining numbers select this kind, so it is twice as likely as each other kind.
+            // The numbers 13 and 14 both select this kind, so it is twice as likely as the others.
             _ => Step::Fault(Fault::Writes {
                 // API writes fail or are slow, in the way that `are` says. This affects the writers
                 // whose name contains `of`, so "" selects all.

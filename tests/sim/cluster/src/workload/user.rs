@@ -2,8 +2,8 @@
 //! read the simulation's copy of the committed objects, and not the API. An `app` is a group of
 //! manifests in `apps.yaml` that have the same name.
 //!
-//! The invariant checks must be able to tell the users' doing from a bug, so some operations are
-//! also recorded in the simulation's `State`.
+//! Some operations, such as deleting a pod, would look like a controller's bug to the invariant
+//! checks. These operations are also recorded in the simulation's `State`, which the checks read.
 
 use std::time::Duration;
 
