@@ -115,7 +115,7 @@ struct Events {
     events: Vec<Event>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The position of each operation's `End`, if it has one.
+    /// For each candidate, the position in `events` of its `End`, if it has one.
     ends: Vec<Option<usize>>,
 }
 
@@ -139,6 +139,7 @@ impl Events {
             events.push(event);
         }
         let count = events.len();
+        // Link each position to its neighbours, including the position that ends the list.
         Events {
             events,
             next: (1..=count + 1).collect(),
@@ -223,6 +224,8 @@ fn search(candidates: &[Candidate], operations: &[Operation]) -> Result<(), Viol
     let mut in_sequence = BitSet::with_capacity(candidates.len());
     // The number of operations with a known outcome that are not in the sequence yet.
     let mut unplaced = candidates.iter().filter(|op| op.end.is_some()).count();
+    // Two sequences with the same operations and the same final state can be continued in the same
+    // ways. `explored` has each such pair that was reached, so that it is searched only once.
     let mut explored: HashSet<(BitSet, State)> = HashSet::new();
     let mut state: State = None;
     let mut position = events.next[0];
@@ -237,8 +240,8 @@ fn search(candidates: &[Candidate], operations: &[Operation]) -> Result<(), Viol
         }
         match events.at(position) {
             Some(Event::Begin(i)) => {
-                // Append the operation if it fits and leads to an unexplored combination. The walk
-                // then restarts at the first remaining event.
+                // Append the operation if it fits and the resulting pair is not in `explored`. The
+                // walk then restarts at the first remaining event.
                 let effect = candidates[i].effect;
                 if effect.fits(state) {
                     let after = effect.state_after(state);
@@ -263,6 +266,7 @@ fn search(candidates: &[Candidate], operations: &[Operation]) -> Result<(), Viol
             // This is the return of an operation that is not in the sequence, or the end of the
             // list. Undo the last placement, and continue with the event after its call.
             dead_end => {
+                // If no sequence got further, this operation is the one to report as the violation.
                 if let Some(Event::End(i)) = dead_end
                     && (sequence.len() >= longest || blocker.is_none())
                 {
