@@ -79,7 +79,8 @@ pub fn tokens(mut text: &str) -> Vec<&str> {
     }
 }
 
-/// Skips the item or field that `tokens` begins with, and returns the remaining tokens.
+/// Skips the item that `tokens` begins with, and returns the remaining tokens. A comma does not end
+/// the skipping, so a field is skipped together with the rest of its struct.
 fn after_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     let mut depth = 0;
     let end = tokens.iter().position(|token| {

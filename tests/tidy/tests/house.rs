@@ -295,6 +295,7 @@ fn only_caravel_yaml_depends_on_a_yaml_parser() {
             .iter()
             .filter_map(|table| manifest.get(*table)?.as_table());
         for name in tables.flat_map(toml::Table::keys) {
+            // These words occur in the names of the known YAML parser crates.
             let is_parser = ["yaml", "yml", "saphyr", "granit", "norway"]
                 .iter()
                 .any(|word| name.contains(word));
@@ -306,6 +307,7 @@ fn only_caravel_yaml_depends_on_a_yaml_parser() {
     }
 }
 
+/// The `lib.rs` of each of these crates arranges the crate's modules in layers.
 #[test]
 fn layered_crates_import_only_downward() {
     for member in ["control/apiserver", "node/agent"] {
@@ -410,6 +412,7 @@ fn is_exported(texts: &BTreeMap<String, String>, file: &str, item: &str) -> bool
         }
         for after_pub_use in text.split("\npub use ").skip(1) {
             let words = identifiers(after_pub_use.split(';').next().unwrap());
+            // `pub use b::item;` exports the item, and `pub use a::b;` exports its whole module.
             let names_item = words.contains(&item) && words.contains(&module);
             let names_module = is_public && words.last() == Some(&module);
             if (names_item || names_module) && is_exported(texts, other, item) {
@@ -454,6 +457,8 @@ fn exported_text_errors<'a>(texts: &'a BTreeMap<String, String>, file: &str) -> 
             impl_header.clear();
         }
         if let Some(item) = item_with_text_error(line, rest) {
+            // A free function is exported by its own name. An item of an `impl` block counts as
+            // exported if a type or trait in the block's header is exported.
             let leaves_crate = if impl_header.is_empty() {
                 is_exported(texts, file, item)
             } else {
