@@ -63,7 +63,7 @@ impl PeerService {
     /// This server's disk may have been rolled back to a time when the cluster had no other member.
     /// This server then elects itself, and its log diverges from the cluster's. The real leader
     /// still calls it, but is missing from the old `roster`, the stored list of servers. So a
-    /// server that leads alone stops when an unknown leader calls.
+    /// leader that has no other members stops when an unknown leader calls.
     fn authenticate_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.authenticate(request)?;
         let store = self.membership.store();

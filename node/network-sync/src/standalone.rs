@@ -60,8 +60,8 @@ pub struct Standalone {
     kernel: Arc<Mutex<KernelState>>,
 }
 
-/// The result of the first look at the kernel, which is kept if `StandaloneNetwork::run` restarts.
-/// A second look would find the rules that `run` wrote, and mistake them for the previous daemon's.
+/// The result of the first check of the kernel, which is kept if `StandaloneNetwork::run` restarts.
+/// Another check would find the rules that `run` wrote, and mistake them for the previous daemon's.
 #[derive(Default)]
 struct KernelState {
     /// Whether the kernel had no Service rules at first, as after a reboot. Only then does

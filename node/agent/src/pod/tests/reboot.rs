@@ -346,7 +346,7 @@ fn a_clock_that_is_behind_after_a_reboot_does_not_delay_the_restart() {
     let before = with(ready(), "main", vec![stopped.attempt()]);
     let has_records = true;
     let (pod, observed) = rebooted(one("Always"), &before, has_records);
-    // The clock is a day behind, so the exit seems to lie in the future.
+    // The clock is a day behind, so the exit seems to be in the future.
     assert_eq!(shown(&plan(&pod, &observed, at(-86_400))), "start main 5/1");
 }
 
