@@ -83,6 +83,16 @@ impl StepExecutor {
         } else {
             None
         };
+        let step = self.perform(&pod, work);
+        if has_large_pod {
+            // Decoding and encoding a large pod would block the worker thread.
+            caravel_host::offload(step).await
+        } else {
+            step.await
+        }
+    }
+
+    async fn perform(&self, pod: &StoredPod, work: Work) -> Outcome {
         let pod = pod.decode();
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("step", &name_of(&*pod));
