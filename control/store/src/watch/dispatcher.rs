@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use caravel_api::{KeyRange, Revision};
+use caravel_host::blocking_if_large;
 use tokio::sync::watch;
 
 use super::Gone;
@@ -91,10 +92,16 @@ fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
         return Progress::Idle;
     }
     // Step 2: decode the objects and find their topics. This is slow, so no lock is held.
-    let topics: Vec<_> = events
+    let entries = events
         .iter()
-        .map(|event| catch_unwind(AssertUnwindSafe(|| topics_of(&attributes, event))))
-        .collect();
+        .flat_map(|event| event.previous.iter().chain([&event.entry]));
+    let bytes = entries.map(|entry| entry.json.len()).sum();
+    let topics: Vec<_> = blocking_if_large(bytes, || {
+        events
+            .iter()
+            .map(|event| catch_unwind(AssertUnwindSafe(|| topics_of(&attributes, event))))
+            .collect()
+    });
     // Step 3: add the events to their topics under the write lock.
     let mut woken = Vec::new();
     {

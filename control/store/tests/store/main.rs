@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod contract;
+mod large_objects;
 mod levels;
 mod reclaim;
 mod restart;

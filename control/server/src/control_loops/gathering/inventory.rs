@@ -43,8 +43,7 @@ impl Inventory for StoreInventory {
             return known.clone();
         }
         let snapshot = self.store.snapshot();
-        // The lookup first decodes all Ingresses that have changed, which can take long.
-        let ours = caravel_host::blocking(|| snapshot.lookup(&SERVED_INGRESSES, None, ""));
+        let ours = snapshot.lookup(&SERVED_INGRESSES, None, "");
         let mut namespaces = Vec::from_iter(ours.map(|entry| entry.meta.namespace.clone()));
         namespaces.extend(caravel_controllers::autoscaling::gateway_namespaces(
             &snapshot,

@@ -12,6 +12,7 @@
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
+use std::iter::once;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -26,6 +27,9 @@ use crate::objects::entry::{Entry, Objects};
 /// An update of up to this many objects runs directly on an async worker. A larger one is treated
 /// as blocking work.
 const SMALL_UPDATE: u64 = 256;
+/// Even a few objects take long to decode if they are large. So an update becomes blocking work
+/// once it has met this many bytes of JSON.
+const SMALL_UPDATE_BYTES: usize = 256 << 10;
 /// How long an async worker waits for another thread's update before it treats the wait as blocking
 /// work, which moves its other tasks to another thread.
 const SHORT_WAIT: Duration = Duration::from_millis(1);
@@ -73,8 +77,16 @@ pub(crate) fn update<V: Clone + Default + Send + Sync + 'static>(
     Box::new(move |untyped, from, to| {
         let old_value = untyped.and_then(|value| value.downcast::<V>().ok());
         let mut value = old_value.unwrap_or_default();
-        for (old, new) in changes(from, to) {
-            change(Arc::make_mut(&mut value), old, new);
+        let mut apply = |(old, new)| change(Arc::make_mut(&mut value), old, new);
+        let (mut rest, mut bytes) = (changes(from, to), 0);
+        while let Some(pair @ (old, new)) = rest.next() {
+            let entries = old.into_iter().chain(new);
+            bytes += entries.map(|entry| entry.json.len()).sum::<usize>();
+            if bytes > SMALL_UPDATE_BYTES {
+                blocking(|| once(pair).chain(rest).for_each(apply));
+                break;
+            }
+            apply(pair);
         }
         value
     })
