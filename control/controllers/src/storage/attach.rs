@@ -180,7 +180,9 @@ fn reconcile(
         node.status.get_or_insert_default().volumes_attached = Some(new_attached);
         plan.push(Action::update_status(&node));
     }
-    plan.actions.extend(events.into_iter().chain(writes));
+    plan.actions.extend(events);
+    // Each of these writes is for another volume, so its failure must not stop the others.
+    plan.isolate_each(writes);
     Ok(plan)
 }
 

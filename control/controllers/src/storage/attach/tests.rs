@@ -2,9 +2,13 @@
 //! the reconcile: `create` and `delete` of a VolumeAttachment, a `status` update, an `event`, and
 //! `again` for a requeue. The reconciled node is always `n1`, and the PersistentVolume is `v`.
 
+use caravel_api::ApiError;
 use caravel_api::csi::attachment_name;
+use tokio::sync::mpsc;
 
-use crate::testing::plan_after_waiting;
+use crate::engine::writes::execution::Execution;
+use crate::testing::{cluster, name, now, plan_after_waiting};
+use crate::{Outcomes, ReconcileContext, Settings};
 
 /// The volume's name in a Node's status: the driver `d` and the handle `h`.
 const UNIQUE: &str = "kubernetes.io/csi/d^h";
@@ -163,5 +167,39 @@ async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
         let plan = plan_after_waiting(9999, &super::CONTROLLER, "n1", &objects).await;
         let verbs = Vec::from_iter(plan.lines().filter_map(|line| line.split(' ').next()));
         assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_refused_node_status_stops_the_writes_for_other_volumes() {
+    // The node must detach the handle `h`, and attach the handle `other`.
+    let objects = [
+        ready_node(Listed::Attached),
+        attachment("n1", ATTACHED),
+        pod("ReadWriteOnce").replace("volumeHandle: h", "volumeHandle: other"),
+    ];
+    // The columns are the write that is refused, and the writes that are sent.
+    for (refused, expected) in [("delete", "status delete create"), ("status", "status")] {
+        let (store, executor) = cluster(&objects).await;
+        let denial = ApiError::forbidden_because("", "", "", "denied");
+        *executor.refuse.lock() = Some((refused.to_owned(), denial));
+        let context = ReconcileContext {
+            last: &Outcomes::default(),
+            now: now(),
+            settings: &Settings::default(),
+            leader_since: now(),
+            first_seen: &|_| now(),
+        };
+        let plan = super::reconcile(&store.snapshot().into(), &name("n1"), &context).unwrap();
+        let execution = Execution {
+            executor: &*executor,
+            epoch: store.leadership().borrow().unwrap(),
+            identity: "test",
+            events: &mpsc::channel(1).0,
+        };
+        execution.plan(plan.actions, None).await;
+        let sent = executor.log.lock().clone();
+        let verbs = Vec::from_iter(sent.iter().filter_map(|line| line.split(' ').next()));
+        assert_eq!(verbs.join(" "), expected, "{refused}");
     }
 }
