@@ -252,9 +252,11 @@ impl Queue {
     }
 
     /// Adds every delayed key, whether or not it is due.
-    pub fn wake_all(&mut self) {
-        if let Some((last, _)) = self.due_by_time.last() {
-            self.wake(*last);
+    pub fn wake_all(&mut self, now: Instant) {
+        self.now = Some(now);
+        self.due_by_key.clear();
+        for (_, key) in mem::take(&mut self.due_by_time) {
+            self.add(key);
         }
     }
 
@@ -340,9 +342,13 @@ mod tests {
             let again = now + Duration::from_secs(seconds);
             queue.done(&key(name), SUCCEEDED, Some(again), now);
         }
-        queue.wake_all();
+        queue.wake_all(now);
+        let waited = Duration::from_secs(1);
+        queue.wake(now + waited);
         let taken = [queue.take(MANY_WORKERS), queue.take(MANY_WORKERS)];
         assert_eq!(taken, [Some(key("a")), Some(key("b"))]);
+        assert_eq!(queue.last_wait(), waited);
+        assert_eq!(queue.next_due(), None);
     }
 
     #[test]

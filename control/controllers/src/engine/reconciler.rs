@@ -196,7 +196,7 @@ impl Reconciler {
                 }
                 Some(ended) = key_tasks.join_next() => ended?,
                 // Requeue delays were computed from the system clock, and are wrong after a jump.
-                Ok(()) = clock_jumped.changed() => self.state.lock().queue.wake_all(),
+                Ok(()) = clock_jumped.changed() => self.state.lock().queue.wake_all(Instant::now()),
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
         }
