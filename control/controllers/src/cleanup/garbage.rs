@@ -25,6 +25,7 @@ use crate::engine::events::EventRecord;
 use crate::engine::writes::action::{
     Action, Attempts, Batching, Deletion, Operation, Plan, Propagation,
 };
+use crate::engine::writes::payload::is_slow_to_encode;
 use crate::query::ownership::OwnerId;
 
 pub const CONTROLLER: Controller = Controller {
@@ -463,6 +464,7 @@ fn edit(
         Batching::Alone
     };
     let is_large = entry.is_large();
+    let is_slow = is_slow_to_encode(&entry);
     let build = move || {
         // The store holds only JSON objects.
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
@@ -477,7 +479,8 @@ fn edit(
             object: object.into(),
         }
     };
-    Some(Action::deferred(batching, build).large_if(is_large))
+    let update = Action::deferred(batching, build);
+    Some(update.large_if(is_large).offloaded_if(is_slow))
 }
 
 fn remove_owners(metadata: &mut Value, uids: &BTreeSet<String>) {

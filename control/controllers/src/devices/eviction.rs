@@ -10,9 +10,9 @@
 
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{Kind, ObjectName, time};
 use caravel_pod::status::disrupted;
-use caravel_store::{Index, Undecodable};
+use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
@@ -179,14 +179,19 @@ fn reconcile(
         .iter()
         .filter(|consumer| claims::is_pod(consumer))
     {
-        let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), &consumer.name))?;
-        running.extend(pod.filter(|pod| {
-            pod.metadata.uid.as_ref() == Some(&consumer.uid)
-                && claims::is_bound(pod)
-                && pods::is_active(pod)
-        }));
+        let pod_key = Pod::resource_type().key(&key.namespace, &consumer.name);
+        let Some(entry) = cluster.entry(&pod_key) else {
+            continue;
+        };
+        let pod = entry.decode::<Pod>()?;
+        if pod.metadata.uid.as_ref() == Some(&consumer.uid)
+            && claims::is_bound(&pod)
+            && pods::is_active(&pod)
+        {
+            running.push((entry, pod));
+        }
     }
-    let (Some(allocation), Some(first)) = (claims::allocation(&claim), running.first()) else {
+    let (Some(allocation), Some((_, first))) = (claims::allocation(&claim), running.first()) else {
         return Ok(plan);
     };
     let node = first
@@ -196,8 +201,8 @@ fn reconcile(
     match eviction_time(cluster, allocation, node, context.now) {
         Some(at) if at > context.now => plan.again(at),
         Some(_) => {
-            for pod in &running {
-                evict(pod, context.now, &mut plan);
+            for (entry, pod) in &running {
+                evict(entry, pod, context.now, &mut plan);
             }
         }
         None => {}
@@ -286,15 +291,11 @@ fn tolerated_until(
     Some(time::after(tainted_at, seconds))
 }
 
-fn evict(pod: &Pod, now: Timestamp, plan: &mut Plan) {
+fn evict(entry: &Arc<Entry>, pod: &Pod, now: Timestamp, plan: &mut Plan) {
     if pods::condition(pod, "DisruptionTarget").is_none_or(|condition| condition.status != "True") {
         let message = "Device Taint manager: deleting due to NoExecute taint";
-        plan.push(Action::update_status(&disrupted(
-            pod,
-            "DeletionByDeviceTaintManager",
-            message,
-            now,
-        )));
+        let status = disrupted(pod, "DeletionByDeviceTaintManager", message, now).status;
+        plan.push(Action::update_stored_status(entry.clone(), status));
     }
     plan.push(Action::delete(pod).with_events(WriteEvents {
         about: reference(pod),

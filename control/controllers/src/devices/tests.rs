@@ -5,7 +5,8 @@
 //! for a requeue. A `status` line is a status update. The current time is 2026-01-01T00:01:00Z.
 
 use super::{eviction, pod_claims, release};
-use crate::testing::{plan, plan_after};
+use crate::testing::{cluster, decide_deferred, plan, plan_after};
+use crate::{Outcomes, Settings};
 
 const TEMPLATE: &str = "{apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: t, namespace: ns}, spec: {spec: {}}}";
 const WITH_FINALIZER: &str = "finalizers: [resource.kubernetes.io/delete-protection]";
@@ -110,4 +111,30 @@ async fn a_device_taint_evicts_the_pod_once_it_is_not_tolerated() {
             assert_eq!(plan(&eviction::CONTROLLER, "ns/c", &objects).await.trim(), expected, "{objects:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn the_eviction_of_a_pod_with_a_long_string_is_offloaded() {
+    let rule = "{apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, metadata: {name: x}, spec: {deviceSelector: {device: a}, taint: {key: k, effect: NoExecute}}}";
+    let allocation =
+        "allocation: {devices: {results: [{request: r, driver: d, pool: p, device: a}]}}";
+    let objects = [
+        rule.to_owned(),
+        pod("nodeName: n1", &format!("message: {}", "x".repeat(200_000))),
+        claim(
+            WITH_FINALIZER,
+            &RESERVED.replace("allocation: {}", allocation),
+        ),
+    ];
+    let (store, _) = cluster(&objects).await;
+    let seconds_since_first_seen = 0;
+    let plan = decide_deferred(
+        seconds_since_first_seen,
+        &Outcomes::default(),
+        &eviction::CONTROLLER,
+        &store.snapshot(),
+        "ns/c",
+        &Settings::default(),
+    );
+    assert!(plan.actions[0].is_offloaded());
 }

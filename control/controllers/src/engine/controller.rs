@@ -13,6 +13,7 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::engine::writes::action::Plan;
 use crate::engine::writes::outcomes::Outcomes;
+use crate::engine::writes::payload::is_slow_to_encode;
 use crate::settings::Settings;
 
 /// The inputs of a reconcile besides the cluster's state.
@@ -146,6 +147,15 @@ impl Controller {
         // The limit protects the leader from tenants' objects. Cluster-scoped objects are exempt,
         // because only administrators write them.
         !key.namespace.is_empty() && entries.any(|entry| entry.is_large())
+    }
+
+    /// Whether `key` names an object that is [slow to encode](is_slow_to_encode), of a kind that
+    /// this controller reads.
+    pub(crate) fn has_slow_object(&self, cluster: &Cluster, key: &ObjectName) -> bool {
+        let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
+        kinds
+            .filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)))
+            .any(|entry| is_slow_to_encode(&entry))
     }
 }
 

@@ -101,6 +101,9 @@ struct Planned {
     /// The labels of the Job sync metrics. `None` unless the key is an unfinished Job.
     job_sync: Option<[&'static str; 2]>,
     turn: Option<Turn>,
+    /// Whether the plan may write an object that is slow to encode, and so must run off the async
+    /// workers.
+    is_offloaded: bool,
 }
 
 #[derive(Default)]
@@ -306,6 +309,9 @@ impl Reconciler {
         } else {
             None
         };
+        let is_offloaded = !plan.actions.is_empty()
+            && (plan.actions.iter().any(Action::is_offloaded)
+                || self.controller.has_slow_object(&cluster, key));
         let planned = Planned {
             requeue_at: plan.again_at.map(to_monotonic),
             snapshot_revision: cluster.revision(),
@@ -313,6 +319,7 @@ impl Reconciler {
             taken,
             plan,
             turn,
+            is_offloaded,
         };
         if planned.plan.actions.is_empty() {
             self.finish(planned, Executed::default());
@@ -325,6 +332,11 @@ impl Reconciler {
     async fn execute(self: Arc<Self>, mut planned: Planned) {
         let actions = std::mem::take(&mut planned.plan.actions);
         let writing = self.write(actions, planned.turn.take(), &planned.taken.key.namespace);
+        let writing = if planned.is_offloaded {
+            caravel_host::offload(writing).left_future()
+        } else {
+            writing.right_future()
+        };
         if let Ok(executed) = AssertUnwindSafe(writing).catch_unwind().await {
             self.finish(planned, executed);
             return;

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::engine::writes::action::Action;
+use crate::engine::writes::payload::is_slow_to_encode;
 use crate::query::annotations::{
     DELETION_COST, DESIRED_REPLICAS, DISMISSED, FAILURES, IGNORED_FAILURES, INDEX, MAX_REPLICAS,
     REVISION, SCHEDULED_TIMESTAMP,
@@ -55,6 +56,11 @@ impl<K: Outlined> Outline<K> {
     /// Whether the whole object takes much memory once it is decoded. See [`Entry::is_large`].
     pub fn is_large(&self) -> bool {
         self.entry.as_ref().is_some_and(|entry| entry.is_large())
+    }
+
+    /// Whether the whole object is [slow to encode](is_slow_to_encode()).
+    pub fn is_slow_to_encode(&self) -> bool {
+        self.entry.as_deref().is_some_and(is_slow_to_encode)
     }
 
     /// Returns an update that applies `change` to a copy of the whole object. The copy is made only

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use caravel_api::{ApiError, Kind, NodeName, Revision, time};
 use caravel_controllers::engine::writes::action::name_of;
+use caravel_controllers::engine::writes::payload::is_slow_to_encode;
 use caravel_controllers::{Action, Applied, Deletion, EventRecord, Executor};
 use caravel_host::fair::FairSemaphore;
 use caravel_host::memory::large_object_turn;
@@ -83,9 +84,13 @@ impl StepExecutor {
         } else {
             None
         };
+        let has_slow_pod = is_slow_to_encode(&pod.entry)
+            || victims
+                .iter()
+                .any(|victim| is_slow_to_encode(&victim.entry));
         let step = self.perform(&pod, work);
-        if has_large_pod {
-            // Decoding and encoding a large pod would block the worker thread.
+        if has_slow_pod {
+            // Decoding and encoding such a pod would block the worker thread.
             caravel_host::offload(step).await
         } else {
             step.await

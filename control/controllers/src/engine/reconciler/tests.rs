@@ -4,12 +4,16 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use caravel_store::{Snapshot, Undecodable};
+use caravel_api::{ApiError, Kind};
+use caravel_store::{Epoch, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::ConfigMap;
+use serde_json::json;
 
 use super::*;
 use crate::engine::controller::{itself, on};
+use crate::fake::FakeExecutor;
 use crate::testing::{cluster, eventually};
+use crate::{Applied, Executor};
 
 /// Deletes the ConfigMaps whose names end in `delete`, and panics for those that end in `panic`.
 fn plan(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
@@ -98,4 +102,74 @@ async fn a_blocked_reconcile_does_not_delay_the_keys_before_or_after_it() {
     let remaining = 1;
     run_until_remaining(BLOCKING_ON_B, names, remaining).await;
     STUCK.store(false, Ordering::Relaxed);
+}
+
+/// Blocks its thread before each write, as encoding does, until another task has run.
+struct BlockingExecutor(Arc<FakeExecutor>);
+
+#[async_trait::async_trait]
+impl Executor for BlockingExecutor {
+    async fn apply(
+        &self,
+        epoch: Epoch,
+        identity: &str,
+        action: Action,
+    ) -> Result<Applied, ApiError> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        receiver
+            .recv_timeout(Duration::from_secs(20))
+            .map_err(ApiError::internal)?;
+        self.0.apply(epoch, identity, action).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_while_an_object_with_a_long_string_is_written() {
+    // Both controllers remove the data of the ConfigMap `a/long`.
+    static BY_ITS_OWN_KEY: &[Controller] = &[Controller {
+        reconcile: |cluster, key, _| {
+            let mut object = ConfigMap::clone(&cluster.get::<ConfigMap>(key)?.unwrap());
+            let update = object.data.take().map(|_| Action::update(&object));
+            Ok(Plan::of(Vec::from_iter(update)))
+        },
+        ..CONTROLLER
+    }];
+    static BY_ANOTHER_KEY: &[Controller] = &[Controller {
+        wakes: &[on::<ConfigMap>(|_| vec![ObjectName::new("a", "owner")])],
+        reconcile: |cluster, _, _| {
+            let key = ConfigMap::resource_type().key("a", "long");
+            let entry = cluster.entry(&key).unwrap();
+            let mut plan = Plan::nothing();
+            if entry.decode::<ConfigMap>()?.data.is_some() {
+                let clear = |object: &mut ConfigMap| object.data = None;
+                plan.isolate([Action::update_stored(entry, clear)]);
+            }
+            Ok(plan)
+        },
+        ..CONTROLLER
+    }];
+    // The object is slow to encode, but not large, so it gets no turn.
+    let text = "x".repeat(200_000);
+    let long = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "long", "namespace": "a"}, "data": {"text": text}});
+    for controllers in [BY_ITS_OWN_KEY, BY_ANOTHER_KEY] {
+        let (store, executor) = cluster(&[] as &[&str]).await;
+        executor.put(&long).await.unwrap();
+        let epoch = store.leadership().borrow().unwrap();
+        let running = crate::engine::runner::run_controllers(
+            controllers,
+            store.clone(),
+            Arc::new(BlockingExecutor(executor)),
+            Default::default(),
+            epoch,
+        );
+        let is_done = |snapshot: &Snapshot| {
+            let mut objects = snapshot.all::<ConfigMap>(None);
+            objects.all(|object| object.unwrap().data.is_none())
+        };
+        tokio::select! {
+            _ = running => panic!("a loop has ended"),
+            () = eventually(&store, "the data is removed", is_done) => {}
+        }
+    }
 }

@@ -145,6 +145,8 @@ pub struct Deferred {
     /// Whether the object is large. To bound memory, a plan must get one of a few permits before it
     /// builds such an object.
     pub(crate) is_large: bool,
+    /// Whether the object is slow to encode, so that its plan must run off the async workers.
+    pub(crate) is_offloaded: bool,
     pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
 }
 

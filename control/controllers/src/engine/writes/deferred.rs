@@ -14,6 +14,7 @@ use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use crate::engine::writes::action::{Action, Batching, Deferred};
+use crate::engine::writes::payload::is_slow_to_encode;
 
 /// The maximum number of objects that one plan creates, adopts or releases. Upstream's
 /// `BurstReplicas`.
@@ -69,13 +70,16 @@ impl Action {
         write: fn(&K) -> Action,
     ) -> Self {
         let is_large = entry.is_large();
+        let is_slow = is_slow_to_encode(&entry);
         let build = move || {
             let stored = entry.decode::<K>().expect("the plan has decoded it before");
             let mut object = Arc::unwrap_or_clone(stored);
             change(&mut object);
             write(&object)
         };
-        Self::deferred(batching, build).large_if(is_large)
+        Self::deferred(batching, build)
+            .large_if(is_large)
+            .offloaded_if(is_slow)
     }
 
     /// Marks a deferred action whose object is [large](Entry::is_large).
@@ -95,6 +99,23 @@ impl Action {
         }
     }
 
+    /// Marks a deferred action whose object is [slow to encode](is_slow_to_encode).
+    #[must_use]
+    pub(crate) fn offloaded_if(mut self, is_slow: bool) -> Self {
+        if let Action::Deferred(deferred) = &mut self {
+            deferred.is_offloaded = is_slow;
+        }
+        self
+    }
+
+    pub(crate) fn is_offloaded(&self) -> bool {
+        match self {
+            Action::Deferred(deferred) => deferred.is_offloaded,
+            Action::Isolated(group) => group.iter().any(Action::is_offloaded),
+            _ => false,
+        }
+    }
+
     pub(crate) fn deferred(
         batching: Batching,
         build: impl Fn() -> Action + Send + Sync + 'static,
@@ -103,6 +124,7 @@ impl Action {
         Action::Deferred(Deferred {
             batching,
             is_large: false,
+            is_offloaded: false,
             build,
         })
     }

@@ -5,7 +5,18 @@ use std::fmt;
 
 use caravel_api::Kind;
 use caravel_registry::Object;
+use caravel_store::Entry;
 use serde_json::Value;
+
+/// An object with this much JSON is not encoded on an async worker.
+const SLOW_JSON_BYTES: usize = 128 << 10;
+
+/// Whether a write of this object, or of a pod from its template, must be offloaded from the async
+/// workers. [`Entry::is_large`] alone does not tell, because it measures memory: a pod with one
+/// string of 1 MB is not large, but is slow to encode.
+pub fn is_slow_to_encode(entry: &Entry) -> bool {
+    entry.json.len() >= SLOW_JSON_BYTES || entry.is_large()
+}
 
 pub enum Payload {
     Typed(Box<dyn Object>),

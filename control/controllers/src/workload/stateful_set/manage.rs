@@ -155,6 +155,7 @@ fn create(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Action {
     let set = state.shared.clone();
     let revision = member::revision_for(state, ordinal).clone();
     let is_large = revision.is_large();
+    let is_slow = revision.is_slow_to_encode();
     // To save memory, the pod is built only when its write is sent. Only a few large objects are
     // built at a time, so a large template is marked as such.
     Action::create_later(move || {
@@ -163,6 +164,7 @@ fn create(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Action {
         Action::create(&pod).with_events(write_events)
     })
     .large_if(is_large)
+    .offloaded_if(is_slow)
 }
 
 pub fn delete(state: &StatefulSetWithPods<'_>, pod: &Pod) -> Action {

@@ -2,7 +2,9 @@
 //! conditions and Events. The *executor* performs the scheduler's API writes, and the fake one also
 //! logs them.
 
+use caravel_api::ApiError;
 use caravel_controllers::fake::FakeExecutor;
+use caravel_controllers::{Action, Applied};
 use caravel_controllers::{Controller, Settings, engine::runner::run_controllers, storage};
 use serde_json::{Value, json};
 
@@ -22,11 +24,16 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start() -> TestCluster {
+        Self::start_with(|executor| executor as Arc<dyn Executor>).await
+    }
+
+    /// Starts a scheduler that writes through a wrapper of the fake executor.
+    async fn start_with(wrap: fn(Arc<FakeExecutor>) -> Arc<dyn Executor>) -> TestCluster {
         let store = Store::memory().await.unwrap();
         let executor = Arc::new(FakeExecutor::new(store.clone()));
         let runner = Runner {
             store: store.clone(),
-            executor: executor.clone(),
+            executor: wrap(executor.clone()),
             config: Arc::default(),
             metrics: Arc::default(),
         };
@@ -336,5 +343,46 @@ async fn many_panicking_pods_delay_only_their_namespace() {
         3,
         "two on the bound pod, and one on a pending pod"
     );
+    cluster.stop().await;
+}
+
+/// Refuses each status update that runs on an async worker.
+struct OffloadedOnly(Arc<FakeExecutor>);
+
+#[async_trait::async_trait]
+impl Executor for OffloadedOnly {
+    async fn apply(
+        &self,
+        epoch: Epoch,
+        identity: &str,
+        action: Action,
+    ) -> Result<Applied, ApiError> {
+        if matches!(action, Action::UpdateStatus { .. }) {
+            // Tokio gives a poll on a worker a budget of 128, and blocking work an unlimited one.
+            let has_budget =
+                || futures::FutureExt::now_or_never(tokio::task::coop::consume_budget()).is_some();
+            if !(0..1000).all(|_| has_budget()) {
+                return Err(ApiError::internal("the write is not offloaded"));
+            }
+        }
+        self.0.apply(epoch, identity, action).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_pod_with_a_long_string_is_written_off_the_worker_threads() {
+    let cluster = TestCluster::start_with(|executor| Arc::new(OffloadedOnly(executor))).await;
+    // The pod is slow to encode, but not large. There is no node, so its status is updated.
+    let text = "x".repeat(200_000);
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
+        "spec": {"schedulerName": "default-scheduler", "containers": [{"name": "c", "args": [text]}]},
+    });
+    cluster.executor.put(&pod).await.unwrap();
+    cluster
+        .wait_until("the pod has a condition", || {
+            cluster.pod_json("p")["status"]["conditions"].is_array()
+        })
+        .await;
     cluster.stop().await;
 }
