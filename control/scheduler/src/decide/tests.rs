@@ -1,6 +1,8 @@
 //! Tests filtering, scoring and preemption. Each case gives the nodes, the pods on them and a
 //! pending pod, and expects the chosen node or the message for an unschedulable pod.
 
+use caravel_controllers::fake::FakeExecutor;
+use caravel_store::Store;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
@@ -8,6 +10,7 @@ use super::*;
 use crate::cache::budgets::Budgets;
 use crate::explain::explain;
 use crate::preemption::{candidates, cheapest};
+use crate::volumes::Volumes;
 
 fn merged(mut base: Value, overrides: &Value) -> Value {
     if let (Some(base), Some(overrides)) = (base.as_object_mut(), overrides.as_object()) {
@@ -404,4 +407,31 @@ fn a_scheduling_attempt_stops_filtering_nodes_after_its_deadline() {
         .err()
         .unwrap();
     assert!(refusal.verdicts.is_empty());
+}
+
+#[tokio::test]
+async fn a_new_local_volume_gets_another_node_if_a_nominated_pod_fills_the_best_one() {
+    // Only node `a` reports its disk, so the volume fits best there.
+    let disks = r#"{"": {"device": 1, "capacity": 100, "available": 100}}"#;
+    let store = Store::memory().await.unwrap();
+    let executor = FakeExecutor::new(store.clone());
+    for object in [
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a", "annotations": {"caravel.io/local-path-space": disks}}}),
+        json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"}, "provisioner": "rancher.io/local-path", "volumeBindingMode": "WaitForFirstConsumer"}),
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "ns"}, "spec": {"storageClassName": "local", "resources": {"requests": {"storage": "1"}}}}),
+    ] {
+        executor.put(&object).await.unwrap();
+    }
+    let with_claim: Pod = serde_json::from_value(json!({
+        "metadata": {"name": "p", "namespace": "ns"},
+        "spec": {"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]},
+    }))
+    .unwrap();
+    let is_taken = |_: &str| false;
+    let mut pending = pod("p", cpu("1"));
+    pending.volumes = Volumes::read(&with_claim, &store.snapshot(), &is_taken).unwrap();
+    let mut cluster = cluster(&[node("b", json!({})), node("a", json!({}))], &[]);
+    assert_eq!(decided(&pending, &cluster), "a");
+    cluster.nominate(&pod("nominated", cpu("4")).info, "a");
+    assert_eq!(decided(&pending, &cluster), "b");
 }

@@ -4,7 +4,7 @@
 use caravel_controllers::storage::local_path::Fit;
 
 use super::{Filter, PLUGINS, Verdict};
-use crate::cache::cluster::Cluster;
+use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::pod::PodView;
 use crate::volumes::NO_ROOM;
 
@@ -53,9 +53,14 @@ fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
         .iter()
         .filter(|plugin| plugin.name != "VolumeBinding");
     let filters = Vec::from_iter(others.filter_map(|plugin| plugin.filter?(pod, cluster)));
+    let passes = |node: &NodeView| filters.iter().all(|filter| filter(node) == Verdict::Fits);
+    // As in `decide::search`, the pod must also fit beside the pods that are nominated to the node.
     let feasible = nodes.into_iter().find(|(_, node)| {
         pod.volumes.refusals(node.location()).is_empty()
-            && filters.iter().all(|filter| filter(node) == Verdict::Fits)
+            && passes(node)
+            && cluster
+                .with_nominated(node, pod)
+                .is_none_or(|trial| passes(&trial))
     });
     feasible.map(|(fit, _)| fit)
 }
