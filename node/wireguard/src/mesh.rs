@@ -21,7 +21,7 @@ mod probes;
 mod tests;
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ring::hmac;
@@ -258,6 +258,12 @@ impl Mesh {
             return None;
         }
         self.direct(envelope.to)
+    }
+
+    /// Whether one of the latest authenticated pings or pongs of any peer came directly from `ip`.
+    pub fn is_peer_source(&self, ip: IpAddr) -> bool {
+        let mut sources = self.peers.values().flat_map(|peer| &peer.sources);
+        sources.any(|source| source.ip() == ip)
     }
 
     pub fn status(&self) -> Vec<PeerStatus> {

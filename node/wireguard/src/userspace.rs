@@ -35,7 +35,7 @@ const HANDSHAKES_PER_SECOND: u64 = 200;
 /// receiving thread a key exchange.
 const HANDSHAKES_PER_SOURCE: u32 = 64;
 /// The most addresses whose handshakes are counted between two ticks. At this limit, handshakes
-/// from other addresses are refused.
+/// from other addresses are refused, unless a peer is known to send from them.
 const MAX_SOURCES: usize = 1024;
 /// The most packets in a burst: 64 KiB at TCP's smallest usual segment size.
 const MAX_BURST: usize = 128;
@@ -52,9 +52,14 @@ fn attach() -> io::Result<SyncDevice> {
     builder.inherit_enable_state().build_sync()
 }
 
-/// Counts a handshake from `source`, and returns whether it is within the limits.
-fn count_handshake(counts: &mut HashMap<IpAddr, u32>, source: IpAddr) -> bool {
-    if counts.len() == MAX_SOURCES && !counts.contains_key(&source) {
+/// Counts a handshake from `source`, and returns whether it is within the limits. `is_peer` tells
+/// whether a peer sends from `source`, and is called only at the limit on addresses.
+fn count_handshake(
+    counts: &mut HashMap<IpAddr, u32>,
+    source: IpAddr,
+    is_peer: impl FnOnce() -> bool,
+) -> bool {
+    if counts.len() >= MAX_SOURCES && !counts.contains_key(&source) && !is_peer() {
         return false;
     }
     let count = counts.entry(source).or_default();
@@ -83,8 +88,9 @@ impl UserSpace {
         })
     }
 
-    fn admit_handshake(&self, source: IpAddr) -> bool {
-        count_handshake(&mut self.handshakes.lock(), source)
+    fn admit_handshake(&self, underlay: &Underlay, source: IpAddr) -> bool {
+        let is_peer = || underlay.mesh.read().is_peer_source(source);
+        count_handshake(&mut self.handshakes.lock(), source, is_peer)
     }
 
     /// Encrypts and sends the packets of one burst. They have the same destination, and all but
@@ -200,15 +206,35 @@ impl Device for UserSpace {
 mod tests {
     use super::*;
 
+    fn address(number: usize) -> IpAddr {
+        IpAddr::from(u32::try_from(number).unwrap().to_be_bytes())
+    }
+
     #[test]
     fn the_limit_on_addresses_refuses_only_new_ones() {
-        let address = |number: usize| IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
         let mut counts = HashMap::new();
         for number in 0..MAX_SOURCES {
-            assert!(count_handshake(&mut counts, address(number)));
+            assert!(count_handshake(&mut counts, address(number), || false));
         }
-        assert!(!count_handshake(&mut counts, address(MAX_SOURCES)));
-        assert!(count_handshake(&mut counts, address(0)));
+        let stranger = address(MAX_SOURCES);
+        assert!(!count_handshake(&mut counts, stranger, || false));
+        assert!(count_handshake(&mut counts, address(0), || false));
         assert_eq!(counts.len(), MAX_SOURCES);
+    }
+
+    #[test]
+    fn a_peer_is_exempt_from_the_limit_on_addresses_but_not_from_its_own() {
+        let mut counts = HashMap::new();
+        for number in 0..MAX_SOURCES {
+            assert!(count_handshake(&mut counts, address(number), || false));
+        }
+        let peer = address(MAX_SOURCES);
+        for _ in 0..HANDSHAKES_PER_SOURCE {
+            assert!(count_handshake(&mut counts, peer, || true));
+        }
+        assert!(!count_handshake(&mut counts, peer, || true));
+        // The limit on addresses still holds, although the peer has exceeded it.
+        let stranger = address(MAX_SOURCES + 1);
+        assert!(!count_handshake(&mut counts, stranger, || false));
     }
 }

@@ -348,6 +348,17 @@ fn a_datagram_with_a_forged_sender_is_not_relayed() {
 }
 
 #[test]
+fn only_an_address_from_which_a_peer_has_sent_is_a_peer_source() {
+    let mut network = Network::new("ppn");
+    network.run(3);
+    // Host 2 is behind NAT, and does not publish its public address. There is no host 9.
+    for (host, expected) in [(1, true), (2, true), (9, false)] {
+        let ip = public(host, PORT).ip();
+        assert_eq!(network.hosts[0].mesh.is_peer_source(ip), expected, "{ip}");
+    }
+}
+
+#[test]
 fn a_replayed_pong_keeps_no_path_alive() {
     let mut network = Network::new("pp");
     network.delay = STEP;

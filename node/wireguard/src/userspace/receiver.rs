@@ -55,7 +55,8 @@ impl<'a> Decrypter<'a> {
     /// Handles one message, and appends its IP packet, if any, to `packets`. The return type exists
     /// only so that `?` can drop the message.
     fn decrypt(&mut self, message: &[u8], reply_hop: Hop) -> Option<()> {
-        let (port, source) = (&self.underlay.port, Some(reply_hop.endpoint.remote.ip()));
+        let remote_ip = reply_hop.endpoint.remote.ip();
+        let (port, source) = (&self.underlay.port, Some(remote_ip));
         // Step 1: parse the message, and apply the rate limits for handshakes.
         let parsed = match self
             .device
@@ -71,7 +72,7 @@ impl<'a> Decrypter<'a> {
             Err(_) => return None,
         };
         if matches!(parsed, Packet::HandshakeInit(_))
-            && !self.device.admit_handshake(reply_hop.endpoint.remote.ip())
+            && !self.device.admit_handshake(self.underlay, remote_ip)
         {
             return None;
         }
