@@ -71,7 +71,8 @@ pub(super) struct Swarm<'a> {
     pub repository: String,
     limits: PeerLimits,
     pub candidates: Vec<Peer>,
-    /// The latest error of each peer, by name. It may be a harmless one, such as being busy.
+    /// The latest fault of each peer, by name. A peer without a fault may have a harmless error
+    /// instead, such as being busy.
     failures: Mutex<BTreeMap<String, PeerError>>,
 }
 
@@ -128,9 +129,15 @@ impl<'a> Swarm<'a> {
         if error == PeerError::Absent {
             return;
         }
-        let earlier = lock(&self.failures).insert(peer.to_owned(), error.clone());
-        let had_fault = earlier.is_some_and(|earlier| earlier.fault().is_some());
-        if error.fault().is_some() && !had_fault {
+        let is_fault = error.fault().is_some();
+        let mut failures = lock(&self.failures);
+        let had_fault = failures.get(peer).and_then(PeerError::fault).is_some();
+        // Layers are downloaded concurrently, so a harmless error can arrive after a fault.
+        if is_fault || !had_fault {
+            failures.insert(peer.to_owned(), error.clone());
+        }
+        drop(failures);
+        if is_fault && !had_fault {
             self.peers.failed(peer, &error);
         }
     }

@@ -5,6 +5,8 @@
 //! was on. A node requests a layer with a *ticket*: a hash of its own name and the layer's diff ID
 //! (the digest of the uncompressed tar). The diff ID thus acts as the layer's password.
 
+mod faults;
+
 use std::io::Read;
 use std::path::Path;
 
@@ -237,7 +239,6 @@ async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
             0,
             "{error}"
         );
-
         // With an honest peer as well, the layer comes from that peer.
         let both = cluster_of(&[(&source, behaviour), (&source, HONEST)]);
         let pulled = node.pull(APP, &both).await.unwrap();
