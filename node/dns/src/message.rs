@@ -13,7 +13,7 @@ const MAX_TCP_RESPONSE: usize = 64_000;
 /// The size of an A record with a compressed name.
 const MIN_RECORD_BYTES: usize = 16;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transport {
     Udp,
     Tcp,

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use hickory_proto::op::ResponseCode;
@@ -29,7 +30,9 @@ pub(crate) struct Resolver {
     /// The node's nameservers, used unless the ConfigMap configures others.
     nameservers: RwLock<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
-    /// The upstream queries in progress, which clients with an equal question share.
+    /// The number of times that the cache has been flushed.
+    flushes: AtomicU64,
+    /// The upstream queries in progress, which clients with an equal question and transport share.
     flights: Flights,
     /// Limits the number of queries that wait for a nameserver.
     waiting: Quota,
@@ -68,6 +71,7 @@ impl Resolver {
             metrics,
             nameservers: RwLock::default(),
             cache: Mutex::default(),
+            flushes: AtomicU64::new(0),
             flights: Flights::default(),
             waiting: Quota::new(MAX_WAITING, MAX_WAITING_PER_CLIENT),
         }
@@ -79,6 +83,7 @@ impl Resolver {
     }
 
     pub fn flush(&self) {
+        self.flushes.fetch_add(1, Ordering::SeqCst);
         *self.cache.lock() = Cache::default();
     }
 
@@ -134,9 +139,12 @@ impl Resolver {
         let Exchange {
             request, client, ..
         } = &waiting.exchange;
-        let fetched = self
-            .flights
-            .join(question, self.fetch(question, *client, request.transport));
+        let transport = request.transport;
+        let fetched = self.flights.join(
+            question,
+            transport,
+            self.fetch(question, *client, transport),
+        );
         // The permit is revoked if the quota is full and another client needs a permit. This
         // client's query is then refused. If other clients wait for the same upstream query, one of
         // them takes it over.
@@ -163,6 +171,8 @@ impl Resolver {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Arc<Entry>> {
+        // Read the count before the nameservers, because a flush follows each change of them.
+        let flushes_before = self.flushes.load(Ordering::SeqCst);
         let settings = self.view.read().settings.clone();
         let nameservers = match settings.nameservers(&question.text()) {
             Some(configured) => configured.to_vec(),
@@ -174,9 +184,11 @@ impl Resolver {
             .await;
         let entry = received.map(|(reply, size)| Arc::new(Entry::new(reply, size, Instant::now())));
         if let Some(entry) = &entry {
-            self.cache
-                .lock()
-                .insert(client, question.clone(), entry.clone());
+            let mut cache = self.cache.lock();
+            // After a flush, the answer may be from a nameserver that is no longer configured.
+            if self.flushes.load(Ordering::SeqCst) == flushes_before {
+                cache.insert(client, question.clone(), entry.clone());
+            }
         }
         entry
     }

@@ -282,3 +282,27 @@ async fn a_lost_datagram_is_sent_again() {
         () = lossy => {}
     }
 }
+
+#[tokio::test]
+async fn an_answer_is_not_cached_if_the_nameservers_changed_during_its_query() {
+    let old = Nameserver::new().await;
+    let new = Nameserver::new().await;
+    let resolver = resolver(&[old.address()], None);
+    // The nameservers change after the first query has arrived at `old`, and before its response.
+    let change_and_serve = async {
+        old.socket.peek_from(&mut [0; 512]).await.unwrap();
+        resolver.set_nameservers(vec![new.address()]);
+        tokio::join!(old.serve(Some(1)), new.serve(Some(2)));
+    };
+    let checks = async {
+        for expected in ["NoError 192.0.2.1", "NoError 192.0.2.2"] {
+            assert_eq!(show(&resolver, "a.test", RecordType::A).await, expected);
+        }
+    };
+    tokio::select! {
+        () = checks => {}
+        () = change_and_serve => {}
+    }
+    // The answer of `new` is cached as usual.
+    assert_eq!(resolver.cached("success"), 1);
+}
