@@ -252,10 +252,10 @@ impl ServiceRules {
             self.events.warn(about, problem.reason, problem.message);
         }
         let declined = state.proxy.declined();
-        let first = declined.and_then(|all| all.first_key_value());
+        let first = declined.first_key_value();
         state.unserved_warning.set(
             first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
-            declined.map_or(0, |all| all.len()),
+            declined.len(),
             "give the Service another address or port, or make its namespace's Services smaller",
         );
     }

@@ -108,10 +108,13 @@ impl<F: Firewall> ServiceProxy<F> {
     }
 
     /// Returns the Services that this node does not fully serve, as `NAMESPACE/NAME`, each with the
-    /// cause. Only the first IP family that has such Services is reported.
-    pub fn declined(&self) -> Option<&BTreeMap<String, String>> {
-        let mut families = self.tables.iter().map(|table| &table.declined);
-        families.find(|declined| !declined.is_empty())
+    /// cause. A Service that is declined in both IP families has the cause of the first.
+    pub fn declined(&self) -> BTreeMap<&str, &str> {
+        let mut declined = BTreeMap::new();
+        for (key, cause) in self.tables.iter().flat_map(|table| &table.declined) {
+            declined.entry(key.as_str()).or_insert(cause.as_str());
+        }
+        declined
     }
 
     /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.

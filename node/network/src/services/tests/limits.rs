@@ -271,7 +271,7 @@ fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied(
         ids_served_after_sync(&mut proxy),
         [of_other_namespace, small, new]
     );
-    assert!(proxy.declined().is_none());
+    assert!(proxy.declined().is_empty());
 
     // When `a/old` returns, it displaces `a/new` again.
     put_service(&mut proxy, "a/old", huge(old));
@@ -279,8 +279,25 @@ fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied(
         ids_served_after_sync(&mut proxy),
         [of_other_namespace, small, old]
     );
-    let declined = Vec::from_iter(proxy.declined().unwrap().keys().cloned());
+    let declined = Vec::from_iter(proxy.declined().into_keys());
     assert_eq!(declined, ["a/new"]);
+}
+
+#[test]
+fn the_declined_services_of_both_ip_families_are_reported() {
+    // Each Service asks for a node port that the machine reserves.
+    let conflicting = |name: &str, ips: &[&str]| {
+        let ports = json!([{"port": 80, "nodePort": 10250}]);
+        let spec = json!({"clusterIP": ips[0], "clusterIPs": ips, "ports": ports});
+        service(name, spec)
+    };
+    let proxy = proxy_with(&[
+        conflicting("dual", &["10.43.0.5", "fd43::5"]),
+        conflicting("ipv4", &["10.43.0.6"]),
+        conflicting("ipv6", &["fd43::7"]),
+    ]);
+    let declined = Vec::from_iter(proxy.declined().into_keys());
+    assert_eq!(declined, ["ns/dual", "ns/ipv4", "ns/ipv6"]);
 }
 
 #[test]
