@@ -17,6 +17,8 @@ use crate::shim::Report;
 use crate::state::Process;
 
 const MAX_REPORT: u64 = 64 * 1024;
+/// The most characters that an error quotes from each end of `shim.log`.
+const QUOTED_CHARS: usize = 500;
 
 impl Shims {
     pub(super) async fn start_shim(&self, dir: &Path) -> Result<Report, RuntimeError> {
@@ -69,7 +71,7 @@ impl Shims {
         let json = output.map_err(RuntimeError::io(operation))?;
         serde_json::from_slice(&json).map_err(|_| {
             let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
-            let excerpt: String = log.chars().take(500).collect();
+            let excerpt = log_excerpt(&log);
             RuntimeError::Refused(format!("the shim exited without a report: {excerpt}"))
         })
     }
@@ -79,4 +81,34 @@ async fn read(pipe: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut report = Vec::new();
     pipe.take(MAX_REPORT).read_to_end(&mut report).await?;
     Ok(report)
+}
+
+/// Omits the middle of a long log. The cause of a crash is at the end if other output precedes it,
+/// and at the start if a backtrace follows it.
+fn log_excerpt(log: &str) -> String {
+    let length = log.chars().count();
+    if length <= 2 * QUOTED_CHARS {
+        return log.to_owned();
+    }
+    let start: String = log.chars().take(QUOTED_CHARS).collect();
+    let end: String = log.chars().skip(length - QUOTED_CHARS).collect();
+    format!("{start} [...] {end}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{QUOTED_CHARS, log_excerpt};
+
+    #[test]
+    fn a_long_shim_log_is_quoted_from_both_ends() {
+        let start = "ä".repeat(QUOTED_CHARS);
+        let end = "ö".repeat(QUOTED_CHARS);
+        for (log, expected) in [
+            (String::new(), String::new()),
+            (format!("{start}{end}"), format!("{start}{end}")),
+            (format!("{start}x{end}"), format!("{start} [...] {end}")),
+        ] {
+            assert_eq!(log_excerpt(&log), expected);
+        }
+    }
 }
