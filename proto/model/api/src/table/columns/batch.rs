@@ -61,6 +61,8 @@ fn status(job: &Value) -> &'static str {
         "Suspended"
     } else if has_condition("FailureTarget") {
         "FailureTarget"
+    } else if has_condition("SuccessCriteriaMet") {
+        "SuccessCriteriaMet"
     } else {
         "Running"
     }
@@ -182,6 +184,16 @@ mod tests {
             )[0],
             "Suspended"
         );
+    }
+
+    #[test]
+    fn a_job_is_shown_as_success_criteria_met_until_it_completes() {
+        let met = json!({"type": "SuccessCriteriaMet", "status": "True"});
+        let complete = json!({"type": "Complete", "status": "True"});
+        let finishing = json!({"status": {"conditions": [met]}});
+        let finished = json!({"status": {"conditions": [met, complete]}});
+        assert_eq!(status(&finishing), "SuccessCriteriaMet");
+        assert_eq!(status(&finished), "Complete");
     }
 
     #[test]
