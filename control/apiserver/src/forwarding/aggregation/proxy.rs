@@ -4,7 +4,7 @@
 use super::backend;
 use crate::connection::body::Body;
 use crate::connection::outbox::LongRunning;
-use crate::forwarding::aggregation::computed::forward::of_user;
+use crate::forwarding::aggregation::computed::forward::{FORWARDED_HEADER, of_user};
 use crate::outbound::Outbound;
 use crate::outbound::backend::{NO_RESPONSE, Unavailable};
 use crate::outbound::kubelet;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use caravel_registry::aggregation::available;
-use http::{Method, Request, Response, header};
+use http::{HeaderMap, Method, Request, Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -61,17 +61,7 @@ pub(super) async fn send(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Unavailable> {
     let failed = |why: String| (NO_RESPONSE, why);
-    let headers = request.headers_mut();
-    // The backend trusts these headers, so any that the client sent must be removed.
-    let client_identity_headers: Vec<_> = headers
-        .keys()
-        .filter(|name| name.as_str().starts_with("x-remote-"))
-        .cloned()
-        .collect();
-    for name in client_identity_headers {
-        headers.remove(name);
-    }
-    headers.extend(of_user(user).map_err(|error| failed(error.to_string()))?);
+    set_user(request.headers_mut(), user).map_err(|error| failed(error.to_string()))?;
     let target = request
         .uri()
         .path_and_query()
@@ -122,4 +112,37 @@ pub(super) async fn send(
         head,
         body.map_err(Into::into).boxed_unsync(),
     ))
+}
+
+/// Replaces the front-proxy headers with those of `user`.
+fn set_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
+    // The backend trusts these headers, so any that the client sent must be removed.
+    let client_identity_headers: Vec<_> = headers
+        .keys()
+        .filter(|name| name.as_str().starts_with("x-remote-"))
+        .cloned()
+        .collect();
+    for name in client_identity_headers {
+        headers.remove(name);
+    }
+    headers.extend(of_user(user)?);
+    // `of_user` also sets this header, which only Caravel's own servers read.
+    headers.remove(FORWARDED_HEADER);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backend_gets_the_authenticated_user_and_no_internal_header() {
+        let user = UserInfo::apiserver();
+        let mut headers = HeaderMap::new();
+        headers.insert("x-remote-extra-a", http::HeaderValue::from_static("forged"));
+        set_user(&mut headers, &user).unwrap();
+        assert_eq!(headers["x-remote-user"].as_bytes(), user.name.as_bytes());
+        assert!(!headers.contains_key("x-remote-extra-a"));
+        assert!(!headers.contains_key(FORWARDED_HEADER));
+    }
 }

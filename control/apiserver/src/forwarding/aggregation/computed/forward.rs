@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Marks a forwarded request. A server that is not the leader refuses it instead of forwarding it
 /// again.
-const FORWARDED_HEADER: &str = "caravel-handed-over";
+pub(crate) const FORWARDED_HEADER: &str = "caravel-handed-over";
 /// The time limit from sending the request to the last byte of the leader's response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum size of a response, which fits the metrics of about 100,000 pods.
