@@ -47,8 +47,9 @@ impl Nodes {
         if caravel_tls::tls_cause(error).is_some() && is_stock_kubelet(&self.store.snapshot(), name)
         {
             message += &format!(
-                ". Node {name} is a stock kubelet, and needs a serving certificate from the cluster: set `serverTLSBootstrap: true` \
-                 in its configuration, and approve its request (`kubectl get csr`, then `kubectl certificate approve NAME`)"
+                ". Node {name} is a stock kubelet, and needs a serving certificate from the cluster: approve its request \
+                 (`kubectl get csr`, then `kubectl certificate approve NAME`). If no request is pending, set \
+                 `serverTLSBootstrap: true` in its configuration first"
             );
         }
         ApiError::internal(message)
