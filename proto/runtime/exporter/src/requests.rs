@@ -83,7 +83,7 @@ impl RequestMetrics {
             inflight: IntGaugeVec::new(
                 Opts::new(
                     "apiserver_current_inflight_requests",
-                    "Maximal number of currently used inflight request limit of this apiserver per request kind in last second.",
+                    "Current number of inflight requests of this apiserver per request kind.",
                 ),
                 &["request_kind"],
             )
