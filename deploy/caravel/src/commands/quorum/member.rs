@@ -4,7 +4,6 @@
 use crate::cli::{AdminArgs, MemberCommand, Output};
 pub use crate::commands::access::kubeconfig::load::context as kubeconfig;
 use crate::commands::access::token;
-use anyhow::Context as _;
 use caravel_auth::join::Scope;
 use caravel_client::grpc::Channel;
 use caravel_client::{Kubeconfig, grpc};
@@ -113,17 +112,22 @@ fn voters(members: &MembersResponse) -> impl Iterator<Item = &Member> {
         .filter(|member| member.role() == Role::Voter)
 }
 
-/// Returns the ID of the member with this ID or name. Removed members are ignored, because a name
-/// may be reused.
+/// Returns the ID of the member with this ID or name. A removed member is never returned, and its
+/// name may have been reused.
 fn find(members: &MembersResponse, server: &str) -> anyhow::Result<u64> {
     let number: Option<u64> = server.parse().ok();
-    members
+    let (removed, current): (Vec<&Member>, Vec<&Member>) = members
         .members
         .iter()
-        .filter(|member| member.role() != Role::Removed)
-        .find(|member| Some(member.id) == number || member.name == server)
-        .map(|member| member.id)
-        .with_context(|| format!("there is no server {server:?}; `caravel member list` shows them"))
+        .filter(|member| Some(member.id) == number || member.name == server)
+        .partition(|member| member.role() == Role::Removed);
+    if let Some(member) = current.first() {
+        return Ok(member.id);
+    }
+    if !removed.is_empty() {
+        anyhow::bail!("server {server:?} has already been removed");
+    }
+    anyhow::bail!("there is no server {server:?}; `caravel member list` shows them")
 }
 
 fn role(member: &Member) -> &'static str {
@@ -241,7 +245,9 @@ mod tests {
         };
         assert_eq!(find(&members, "1").unwrap(), 1);
         assert_eq!(find(&members, "b").unwrap(), 3);
-        assert!(find(&members, "2").is_err());
+        let error = |server: &str| find(&members, server).unwrap_err().to_string();
+        assert_eq!(error("2"), "server \"2\" has already been removed");
+        assert!(error("c").starts_with("there is no server"));
         assert!(table(&members).lines().nth(1).unwrap().contains("yes"));
     }
 
