@@ -167,6 +167,7 @@ fn without_pods<'a>(
     let Service { metadata, spec, .. } = service;
     if spec.selector.is_empty()
         || spec.r#type == "ExternalName"
+        || is_built_in_dns(scan, entry, spec)
         || scan.age(metadata.changed()) <= CONTROLLER_GRACE_SECONDS / 2
     {
         return None;
@@ -175,7 +176,7 @@ fn without_pods<'a>(
     if !scan.select("pods", entry, &selector)?.is_empty() {
         return None;
     }
-    // The endpoints of kube-dns are the nodes' DNS servers, which are not pods.
+    // A Service that selects CoreDNS's pods gets the nodes' DNS servers as its endpoints.
     if slices_of(scan, entry)?.iter().any(Slice::has_endpoints) {
         return None;
     }
@@ -202,6 +203,15 @@ fn without_pods<'a>(
         fix: Fix::Edit(about),
         ..finding
     })
+}
+
+/// Whether this is the Service of the built-in DNS, with its original selector. That selector needs
+/// no pods, and on a CNI plugin's network the Service may have no endpoints either.
+fn is_built_in_dns(scan: &Scan<'_>, entry: &Entry, spec: &Spec) -> bool {
+    scan.request.built_ins.dns
+        && entry.meta.namespace == "kube-system"
+        && entry.meta.name == "kube-dns"
+        && spec.selector == StringMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())])
 }
 
 /// Reports a Service whose target ports are all named, if its pods have none of these names. A
