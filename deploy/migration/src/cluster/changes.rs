@@ -4,6 +4,7 @@
 
 use super::object::{Object, digest, text};
 use super::selection::TOKEN_SECRET;
+use caravel_auth::join;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -51,11 +52,14 @@ pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
 
 /// Whether a change of the object can be a user's. This is false for objects that controllers
 /// maintain: owned objects, the `DERIVED` resources, the root CA's ConfigMap and token Secrets.
+/// Join tokens do not count either: the migration and the servers create them, and the old cluster
+/// has no use for them.
 fn is_tracked(object: &Object) -> bool {
     object.owners().is_empty()
         && !DERIVED.contains(&object.plural())
         && object.name() != "kube-root-ca.crt"
         && object.text("/type") != TOKEN_SECRET
+        && object.text("/type") != join::SECRET_TYPE
 }
 
 /// Whether only the control plane has ever written the object.
@@ -115,6 +119,7 @@ mod tests {
             ingresses.networking.k8s.io a/annotated {metadata: {generation: 1, annotations: {a: b}}}
             clusterroles.rbac.authorization.k8s.io view {metadata: {managedFields: [{manager: kube-apiserver}]}, rules: [{}]}
             secrets a/new
+            secrets kube-system/join-token-abc {type: caravel.dev/join-token}
             services default/kubernetes {metadata: {managedFields: [{manager: kube-apiserver}]}}",
         );
         let expected = [
