@@ -219,10 +219,17 @@ impl<K: Ord + Clone> Ledger<K> {
     }
 
     /// Revokes the newest permit of the largest holder, repeatedly, until `amount` is free. Only a
-    /// holder that has more than `holder` would have after the request can lose a permit.
+    /// holder that has more than `holder` would have after the request can lose a permit. A request
+    /// that is refused revokes nothing, unless the total has shrunk below the usage.
     fn make_space(&mut self, holder: &K, amount: usize) -> Result<(), OverShare> {
         let size_after_request = self.held_by(holder).saturating_add(amount);
         let total = (self.total)();
+        if let Some(free) = total.checked_sub(self.used)
+            && amount > free
+            && !self.can_reclaim(amount - free, size_after_request)
+        {
+            return Err(OverShare);
+        }
         while amount > total.saturating_sub(self.used) {
             let largest_holder = match self.by_size.last() {
                 Some((size, largest)) if *size > size_after_request => largest.clone(),
@@ -232,6 +239,29 @@ impl<K: Ord + Clone> Ledger<K> {
             self.revoke(&largest_holder, newest);
         }
         Ok(())
+    }
+
+    /// Whether `shortage` would be freed if each holder lost its newest permits until it had at
+    /// most `limit`.
+    fn can_reclaim(&self, shortage: usize, limit: usize) -> bool {
+        let mut reclaimed = 0;
+        for (size, holder) in self.by_size.iter().rev() {
+            if *size <= limit {
+                break;
+            }
+            let mut remaining = *size;
+            for (permit_size, _token) in self.holders[holder].permits.values().rev() {
+                if remaining <= limit {
+                    break;
+                }
+                remaining -= *permit_size;
+                reclaimed += *permit_size;
+                if reclaimed >= shortage {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Sets the size of the permit `id` to `change(old size)`. A size of 0 removes the permit from
@@ -283,6 +313,17 @@ mod tests {
         drop((greedy, others));
         assert_eq!(pool.used(), 0);
         assert!(pool.ledger().holders.is_empty());
+    }
+
+    #[test]
+    fn a_refused_request_revokes_nothing() {
+        let pool = Pool::new(10);
+        let greedy: Vec<_> = (0..10).map(|_| pool.take("greedy", 1).unwrap()).collect();
+        // A request for 6 can reduce the other holder only to 6, which frees only 4.
+        assert!(pool.take("other", 6).is_err());
+        assert!(!greedy.iter().any(Permit::is_revoked));
+        let _other = pool.take("other", 5).unwrap();
+        assert_eq!((pool.used(), pool.held_by(&"greedy")), (10, 5));
     }
 
     #[test]
