@@ -44,8 +44,7 @@ const STORE_ATTEMPTS: u32 = 5;
 const MAX_CHALLENGES: usize = 256;
 
 /// One attempt, which reserves its hosts until it is dropped. Two orders for one host must not run
-/// at once. All namespaces use one ACME account, so the CA would give both orders the same
-/// challenge, and a response by one namespace would validate the other's order too.
+/// at once: they share one ACME account, so solving the challenge of one would validate both.
 pub struct Issuance<'a> {
     context: &'a Context,
     ca: &'a Ca,
@@ -118,10 +117,9 @@ impl<'a> Issuance<'a> {
         };
         self.record_result(records, renewal, &result);
         records.write(context).await?;
-        // An authorization is the CA's record that this account controls a host. All namespaces
-        // share the account, so the CA could reuse the authorization for another namespace's order.
-        // The authorizations are therefore deactivated, with two exceptions: the order is still
-        // open and has no certificate yet, or the CA has requested a delay before the next request.
+        // An authorization is the CA's record that this account controls a host. Deactivate the
+        // order's authorizations, so that other namespaces on the same account cannot reuse them.
+        // Skip that if a later attempt still needs them, or if the CA wants no requests for now.
         let open = records.orders.get(&wanted.secret);
         let needs_authorizations = open.is_some_and(|open| open.chain.is_none());
         let is_delay_requested = result.is_err_and(|failure| failure.retry_after.is_some());

@@ -45,9 +45,8 @@ const QUICK_DUPLICATES: usize = 3;
 /// The pause before each further duplicate. In this time, the CA's limit refills by one
 /// certificate.
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
-/// A namespace has *proved* a host once the CA has validated the host for one of its orders. If the
-/// namespace stops requesting the host, but requests it again within this time, the proof is valid
-/// again. The time is short, so that an old proof cannot win back a host that has moved elsewhere.
+/// How long a namespace can reclaim a validated host after it has stopped requesting the host. The
+/// time is short, so that an old validation cannot win back a host that has moved elsewhere.
 const PROOF_RETENTION: i64 = HOUR;
 /// An entry that is further in the future than this was written by a wrong clock.
 const MAX_CLOCK_SKEW: i64 = DAY;
@@ -70,11 +69,11 @@ type Limit = (Timestamp, String);
 pub struct Ledger {
     /// The directory URL of the CA that the orders and certificates belong to.
     pub directory: String,
-    /// The hosts that the namespace has proved and still requests. No other namespace gets a
-    /// certificate for them.
+    /// The *proved* hosts: the CA has validated them for this namespace, which still requests them.
+    /// No other namespace gets a certificate for them.
     pub hosts: BTreeSet<String>,
-    /// When the namespace stopped requesting a proved host, by the host's digest. Other namespaces
-    /// may take such a host.
+    /// The *released* hosts: they were proved, but are no longer requested, so other namespaces may
+    /// take them. Each entry is the host's digest and the time of the release.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     released: BTreeMap<String, Timestamp>,
     /// The last certificate of each of the namespace's Secrets, by the Secret's name.
@@ -344,10 +343,8 @@ impl Ledger {
         Some((until, why))
     }
 
-    /// The limit on duplicates: after [`QUICK_DUPLICATES`] in a week, each further one needs a
-    /// pause, and [`MAX_DUPLICATES`] is the maximum. The limit expires at the latest when the
-    /// Secret's certificate is due for renewal, so it never delays a renewal. For a user who
-    /// deletes the Secret every hour:
+    /// The limit on duplicates. It never delays a renewal that is due. For a user who deletes the
+    /// Secret every hour:
     ///
     /// ```text
     /// hours 0, 1, 2   three certificates without a pause
@@ -467,8 +464,8 @@ impl Ledger {
         backoff.until = after(now, delay(backoff.failures, is_permanent, expires, now));
     }
 
-    /// Records an attempt to resume an order from the time `placed`. So that the order counts once,
-    /// it is added only if the ledger has no order for these hosts from that time or later.
+    /// Records an attempt to resume an order that was placed at the time `placed`. The order is
+    /// added only if the ledger lacks it, so that it counts once.
     pub fn resume(&mut self, wanted: &WantedCertificate, placed: Timestamp, now: Timestamp) {
         if self
             .last_order(wanted)
@@ -485,9 +482,8 @@ impl Ledger {
         self.backoff(wanted).until = Timestamp::UNIX_EPOCH;
     }
 
-    /// Records why a limit delays the order, for metrics and `caravel doctor`. `why` is stored if
-    /// no attempt has been counted, or if the message is only [`INTERRUPTED`]. A real failure's
-    /// message is kept.
+    /// Records why a limit delays the order, for metrics and `caravel doctor`. It never overwrites
+    /// the message of a real failure.
     pub fn record_delay(&mut self, wanted: &WantedCertificate, why: &str) {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 || !backoff.has_failed() {
@@ -563,12 +559,11 @@ impl Ledger {
 }
 
 /// The back-off in seconds: 1, 4, 16 minutes and so on, up to an hour. The cap is a day after a
-/// permanent failure, which will repeat until somebody changes something. Near the certificate's
-/// expiry, before or after it, the cap shrinks to a quarter of the time between now and the expiry,
-/// but not below a minute.
+/// permanent failure, which will repeat until somebody changes something.
 fn delay(failures: u32, is_permanent: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
     let mut cap = if is_permanent { DAY } else { HOUR };
     if let Some(expires) = expires {
+        // Retry more often near the certificate's expiry, both before and after it.
         let seconds_from_expiry = (expires.as_second() - now.as_second()).abs();
         cap = (seconds_from_expiry / 4).clamp(MINUTE, cap);
     }

@@ -10,10 +10,9 @@
 //!
 //! To *answer* a challenge is to tell the CA that the challenge is ready for validation.
 //!
-//! All namespaces use one ACME account. Once one namespace has passed the challenge for a host, the
-//! CA remembers that for the account. Any other namespace could then get a certificate for the host
-//! without a challenge. So an order accepts only authorizations whose challenges nobody has
-//! answered yet, and deactivates them when it is done.
+//! A namespace must not profit from a challenge that another namespace has passed. But all
+//! namespaces use one ACME account, and the CA remembers passed challenges by account. So an order
+//! accepts only authorizations that nobody has answered yet, and deactivates them when it is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -355,10 +354,9 @@ async fn new_order(
     if let Some(replaces) = request.replaces.and_then(identifier) {
         let result = account.new_order(&new().replaces(replaces)).await;
         match result.map_err(Failure::from) {
-            // Try again without `replaces`. The CA may not support that field, or the certificate
-            // may belong to another account or have been replaced already. Retry even after a
-            // server error: if `replaces` causes it, no renewal would ever succeed. Only a failure
-            // that asks for a pause, such as a rate limit, is returned at once.
+            // Order again without `replaces`, which the CA may refuse or not support. Do so even
+            // after a server error: if `replaces` causes it, no renewal would ever succeed. Only a
+            // failure that asks for a pause, such as a rate limit, is returned at once.
             Err(failure) if failure.retry_after.is_none() => {}
             result => return result,
         }

@@ -1,9 +1,8 @@
 //! Reconciles the ACME certificates of one namespace: reports problems as events, and works on at
 //! most one order.
 //!
-//! The namespace's [`Records`] are stored in `kube-system`. They contain the namespace's unfinished
-//! (*open*) orders and its *ledger*. The ledger has the history of orders and back-offs, and the
-//! hosts that the namespace has *proved*, which means that the CA has validated them.
+//! The namespace's [`Records`] are stored in `kube-system`. They have its unfinished (*open*)
+//! orders, and a `ledger` of its past orders, back-offs and validated hosts.
 //!
 //! [`reconcile`] works in three stages:
 //!
@@ -101,8 +100,7 @@ pub async fn reconcile(
     let mut next_reconcile = collect_waits(&mut steps, &mut events, now);
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     sent_events.send(context, events, now);
-    // Orders come before all other steps. Renewals are the most urgent, and are sorted by expiry.
-    // An order for a new certificate has no expiry, so it comes after the renewals.
+    // Renewal orders come first, by expiry, then orders for new certificates, then all other steps.
     steps.sort_by_key(|(_, step)| match step {
         Step::Order(renewal) => (0, renewal.expires.unwrap_or(Timestamp::MAX)),
         _ => (1, now),
@@ -202,7 +200,8 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let requesters = requesters(cluster, namespace);
     let mut records = Records::read(cluster, namespace);
     let Records { ledger, orders, .. } = &mut records;
-    // Work out which hosts the namespace is entitled to, and from that the wanted certificates.
+    // Work out which hosts the namespace is entitled to, and from that the wanted certificates. A
+    // namespace has *proved* a host if the CA has validated the host for it.
     let is_ordered_elsewhere = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
     let is_proved_by_other =
         |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);

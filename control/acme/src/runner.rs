@@ -26,8 +26,7 @@ use crate::reconcile::{SentEvents, reconcile};
 use crate::records;
 use crate::transport::Network;
 
-/// The number of concurrent reconciles. When all workers are busy, the queue allows the same number
-/// again as spare workers, for namespaces that have no reconcile running.
+/// The number of concurrent reconciles. The queue adds spare workers when all of these are busy.
 const WORKERS: usize = 16;
 /// Changes within this time are batched into one reconcile.
 const BATCH_DELAY: Duration = Duration::from_secs(1);

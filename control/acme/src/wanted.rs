@@ -225,10 +225,11 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     }
 }
 
-/// Returns the reason, if any, why the requester is not entitled to this host. The namespace that
-/// has proved the host takes precedence, and then the namespace that named the host first. The ACME
-/// challenge alone cannot establish ownership, because all namespaces share the nodes' addresses,
-/// so any of them could answer the challenge.
+/// Returns the reason, if any, why the requester is not entitled to this host. A host belongs to
+/// the namespace that has a certificate for it, or else to the one that named it first.
+///
+/// The ACME challenge alone cannot decide this: all namespaces share the nodes' addresses, so any
+/// of them could answer it.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
     let by_ingress = "an Ingress of another namespace has it";
@@ -284,6 +285,7 @@ mod tests {
             ("Ingress", Frontend::Ingress, "a.test", Own, Other, "another namespace has a certificate"),
             ("Gateway", gateway_proxy(), "a.test", Nobody, Nobody, ""),
             ("Gateway", gateway_proxy(), "a.test", Other, Nobody, "an Ingress of another namespace"),
+            // A Gateway keeps a host that it has proved, even against another namespace's Ingress.
             ("Gateway", gateway_proxy(), "a.test", Other, Own, ""),
             ("Gateway", Frontend::Ingress, "a.test", Other, Own, ""),
             ("Gateway", gateway_proxy(), "a.test", Nobody, Other, "another namespace has a certificate"),

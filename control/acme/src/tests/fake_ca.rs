@@ -190,7 +190,7 @@ impl FakeCa {
                 state.orders.push(payload.clone());
                 state.certificates.remove(host);
                 let authorization = state.authorizations.entry(host.to_owned()).or_default();
-                // As a real CA does, reuse an authorization that an earlier order has answered.
+                // As a real CA does, reuse an authorization that is valid or being validated.
                 if !["valid", "processing"].contains(authorization) {
                     *authorization = "pending";
                 }

@@ -1,6 +1,5 @@
 //! Tests that an unfinished (*open*) ACME order is resumed by a later attempt, or by the next
-//! leader. An open order *reserves* its hosts against other namespaces. The *ledger* is a
-//! namespace's stored history of orders, from which its rate limits are computed.
+//! leader.
 //!
 //! `World` is a test cluster with a fake CA. `World::settle` runs the controller for one namespace
 //! and returns the text of its Events. `set_time` takes the seconds since the test's start. The
@@ -60,13 +59,12 @@ impl World {
             .collect()
     }
 
-    /// Whether an open order reserves `a.test` against another namespace.
+    /// Whether an open order keeps other namespaces from ordering a certificate for `a.test`.
     fn is_reserved(&self) -> bool {
         is_ordered_by_other(&self.store.snapshot().into(), "a.test", "other")
     }
 
-    /// Asserts that the open order is finished and cleaned up, and that the ledger counts it only
-    /// once. The rate limit is set to one order, so a second order cannot be placed.
+    /// Runs the controller, and asserts that it finishes the open order instead of placing another.
     async fn assert_only_order_finishes(&self) {
         let config = Config {
             max_orders: 1,
@@ -79,7 +77,7 @@ impl World {
         let state = self.ca.state.lock();
         assert_eq!((state.orders.len(), state.signed), (1, 1));
         assert_eq!(state.authorizations["a.test"], "deactivated");
-        // The ledger has exactly one order, which counts as a certificate under its domain.
+        // The ledger, which is the history of orders for the rate limits, counts the order once.
         let orders = json!(self.records().ledger)["orders"].take();
         assert_eq!(orders[0]["issued"], json!(true));
         assert_eq!(orders[1], Value::Null, "there is no second order");

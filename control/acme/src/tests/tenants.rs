@@ -6,10 +6,9 @@
 //! Ingress("b", REQUESTS), Gets("b", PROVED_BY_OTHER)   `b` requests it too, and is refused
 //! ```
 //!
-//! A namespace has *proved* a host once the CA has validated the host for one of the namespace's
-//! orders. An unproved host belongs to the object that named it first, which is the object with the
-//! lowest *rank*. In these tests, an object's rank is the index of the step that created it.
-//! `World` is the test fixture, with a store and a fake CA.
+//! A namespace has *proved* a host once it has passed the CA's challenge for that host. Until then,
+//! the host belongs to the object that named it first. An object's *rank* records that order, and
+//! is the index of the step that created it. `World` has a store and a fake CA.
 
 use caravel_api::Kind as _;
 use caravel_store::{Change, Expect, Txn};
@@ -23,7 +22,8 @@ const PROVED_BY_OTHER: &str = "another namespace has a certificate for it";
 const NAMED_BY_OTHER: &str = "a Gateway or route of another namespace named it first";
 const NO_EVENT: &str = "";
 
-// The values of the annotation `caravel.io/acme`.
+// The values of the annotation `caravel.io/acme`. `ONLY_NAMES` names the host without requesting a
+// certificate.
 const REQUESTS: &str = "true";
 const ONLY_NAMES: &str = "false";
 const MISSPELLED: &str = "True";
@@ -214,11 +214,12 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
         // A wildcard listener on the nodes' addresses names the host, unless an Ingress was first.
         &[Listener("a", "*.shop.test", ON_NODES), Ingress("b", REQUESTS), Gets("b", NAMED_BY_OTHER)],
         &[Ingress("b", REQUESTS), Listener("a", "*.shop.test", ON_NODES), Gets("b", ISSUED)],
-        // These Gateways do not keep `b` from getting the host. Row by row: the Gateway has its own
-        // address, has a wider wildcard, has no hostname, or has changed to another host.
+        // A Gateway with its own address does not keep `b` from getting the host.
         &[Listener("a", "*.shop.test", OWN_ADDRESS), Ingress("b", REQUESTS), Gets("b", ISSUED)],
+        // Nor does one with a wider wildcard, or without a hostname.
         &[Listener("a", "*.test", ON_NODES), Ingress("b", REQUESTS), Gets("b", ISSUED)],
         &[Listener("a", NO_HOSTNAME, ON_NODES), Ingress("b", REQUESTS), Gets("b", ISSUED)],
+        // Nor does one that has since changed to another host.
         &[Gateway("a", ONLY_NAMES), Ingress("b", REQUESTS), Listener("a", "other.test", ON_NODES), Gets("b", ISSUED)],
     ]).await;
 }
@@ -228,8 +229,8 @@ async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
 async fn proof_and_renewal_time_survive_a_short_gap_in_requesting_the_host() {
     // Before the gap, `a` gets the certificate, and `b` names the host.
     let before_gap = [Ingress("a", REQUESTS), Gets("a", ISSUED), Gateway("b", ONLY_NAMES)];
-    // After the gap, `a` must have lost nothing: `b` is refused, and the renewal comes after day
-    // 70, as the CA suggested. Without that suggestion, the renewal would come on day 60.
+    // After the gap, `a` must still own the host, so `b` is refused. `a` must also still renew on
+    // day 70, as the CA suggested, and not on the default day 60.
     let after_gap = [Ingress("a", REQUESTS), Gets("a", NO_EVENT), Gateway("b", REQUESTS), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", NO_EVENT), At(71 * DAY), Gets("a", ISSUED)];
     // During `gap`, `a` does not validly request the host.
     let history = |gap: &[Step]| [&before_gap, gap, &after_gap].concat();
