@@ -3,9 +3,7 @@
 //! Objects that are already in the requested version are never sent to the webhook. Kinds without a
 //! conversion webhook are not handled here.
 //!
-//! Reads use [`from_storage`] or [`all_from_storage`], and writes use [`for_storage`]. They all
-//! call [`convert`], which picks the objects that need the webhook. `call` sends those objects in
-//! one ConversionReview, and checks the response.
+//! Reads use [`from_storage`] or [`all_from_storage`], and writes use [`for_storage`].
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/conversion`.
 

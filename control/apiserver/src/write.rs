@@ -131,9 +131,9 @@ impl Writer<'_> {
         let holder = || Holder::of(self.user, None);
         let size = write_queue::size(&txn);
         let charged = charges.first().map(|charge| &charge.key);
-        // Only large writes need these two permits. The first limits the writes of one namespace
-        // with ResourceQuotas. For the second, all writes queue fairly by their *holder*, which is
-        // a user or a namespace.
+        // A large write waits for two permits. The first keeps one namespace with ResourceQuotas
+        // from filling the write queue. The second is a turn in that queue, which is shared fairly
+        // among users and namespaces (the *holders*).
         let _batch_permit = self.pipeline.quota_batches.enter(size, charged).await;
         let queue_permit = self.pipeline.write_queue.enter(size, holder).await;
         let reservation = match quota.reserve(&txn, author, || store.snapshot()) {

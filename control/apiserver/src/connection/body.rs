@@ -75,13 +75,11 @@ impl From<ReadError> for ApiError {
 pub(crate) struct Footprint {
     /// The bytes that only this response keeps in memory.
     pub retained: usize,
-    /// The bytes of the stored objects that the response refers to. These objects take no extra
-    /// memory while the store has them too. Once the store has newer revisions, the response alone
-    /// keeps the old revisions in memory.
+    /// The bytes of the stored objects that the response refers to. They cost nothing while they
+    /// are current. But if the store replaces them, the response keeps them in memory.
     pub pinned: usize,
-    /// Whether the frames are slices of a buffer that belongs to this response. A frame whose
-    /// buffer has several references is normally taken to be shared with other responses, and is
-    /// not counted towards the limit. With this flag, such a frame is counted.
+    /// Whether every frame counts towards the limit. Without this flag, a frame does not count if
+    /// its buffer has other references, because other responses are assumed to share it.
     pub owns_frames: bool,
 }
 

@@ -6,8 +6,6 @@
 //! its new events at once. A watch that was quiet never waits.
 //!
 //! The more writes a tick had, the longer the next tick lasts: 20 µs for each write, up to 10 ms.
-//! A *joint commit* is a datastore commit with the changes of several clients, and is a sign of
-//! high load. If a tick had a joint commit and over 32 writes, the next tick lasts the full 10 ms.
 //!
 //! ```text
 //! 10 watches, one event each millisecond: no event waits
@@ -26,11 +24,11 @@ const LONGEST_TICK: Duration = Duration::from_millis(10);
 const SHORTEST_TICK: Duration = Duration::from_millis(1);
 /// The duration of a tick that delays no write. It only counts writes, to notice a rising load.
 const COUNTING_TICK: Duration = Duration::from_millis(2);
-/// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each
-/// write of the previous tick. For example, a tick with 100 writes is followed by a tick of 2 ms.
+/// The approximate CPU time of a write. A tick with 100 writes is followed by a tick of 2 ms.
 const WRITE_TIME: Duration = Duration::from_micros(20);
-/// A tick that has a joint commit and more writes than this, over all watches, makes the next tick
-/// last `LONGEST_TICK`.
+/// A *joint commit* is a datastore commit with the changes of several clients, and is a sign of
+/// high load. After a tick with a joint commit and more than this many writes, the next tick lasts
+/// `LONGEST_TICK`.
 const BUSY_WRITES: u32 = 32;
 
 /// Each watch has its own clone, and all clones of a server share the current tick.

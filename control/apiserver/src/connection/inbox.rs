@@ -5,8 +5,7 @@
 //! the holder that uses the most has its new requests refused, or its running ones cancelled.
 //!
 //! A body is charged as its bytes arrive, so a client that only announces a large body takes
-//! nothing from others. A large body also needs a *reservation* of its announced size. Reservations
-//! take no memory from the pool. They only limit how many large bodies one holder sends at once.
+//! nothing from others.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -19,20 +18,20 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The maximum size of the pool in bytes. A server with little memory has a smaller pool.
 const MAX_POOL_BYTES: usize = 192 << 20;
-/// A body of up to this many bytes needs no reservation, and so never waits.
+/// A body of up to this many bytes never waits for other bodies to finish.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 /// The memory of a request's task and context, without its headers.
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
-/// The bytes that HTTP/2 buffers for a body that waits for its reservation.
+/// The bytes that HTTP/2 buffers for a body while that body waits.
 const HTTP2_WINDOW_BYTES: usize = 256 << 10;
 
 fn pool_bytes() -> usize {
     MAX_POOL_BYTES.min(memory::REQUEST_BODIES.bytes())
 }
 
-/// The limit on the sum of one holder's reservations. If a holder sent many large bodies at once,
-/// their first parts would fill the pool, and none could finish. So a body waits until its whole
-/// announced size fits within this limit.
+/// Limits how many large bodies one holder sends at once. Otherwise their first parts could fill
+/// the pool, and none would finish. A large body waits until it gets a *reservation* of its
+/// announced size within this limit. Reservations take no memory from the pool.
 /// With a pool of 192 MiB, for example, a holder can send 42 bodies of 3 MiB at once.
 fn max_reserved_bytes() -> usize {
     pool_bytes() / 3 * 2

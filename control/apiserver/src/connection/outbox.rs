@@ -1,8 +1,6 @@
-//! Limits the memory of responses that clients have not read yet: for each connection, for each
-//! holder and in total. A *holder* is a user, the namespace of a service account, or the address of
-//! an anonymous client.
-//!
-//! The [`Outbox`] counts a response's bytes until hyper has dropped its last reference to them.
+//! Limits the memory of responses that clients have not read yet. The [`Outbox`] counts a
+//! response's bytes until hyper has dropped its last reference to them, and charges them to a
+//! *holder*: a user, the namespace of a service account, or the address of an anonymous client.
 //!
 //! Once a second, [`Outbox::sweep`] aborts the responses that have made no progress for
 //! [`STALL_TIMEOUT`]. The outbox is *full* while more than [`total_limit`] bytes are in use. A
@@ -167,8 +165,8 @@ impl Outbox {
 
     /// Refuses a holder that is over its share with 429.
     pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
-        // Responses can also keep old revisions of objects in memory. Their size is not known here,
-        // so it counts as zero until the next periodic sweep.
+        // Only the periodic sweep knows how much memory slow lists hold in old revisions of
+        // objects, so this check leaves that memory out.
         let old_revision_bytes = 0;
         if self.is_over(old_revision_bytes) {
             let was_full = self.full.swap(true, Relaxed);
@@ -230,8 +228,8 @@ impl Outbox {
         }))
     }
 
-    /// Whether the limit is exceeded. A slow list response still refers to (*pins*) objects that
-    /// the store has replaced since. `old_revision_bytes` is the size of all such old revisions.
+    /// Whether the total limit is exceeded. `old_revision_bytes` is the size of the objects that
+    /// the store has replaced, but that slow list responses still keep in memory (*pin*).
     pub(crate) fn is_over(&self, old_revision_bytes: u64) -> bool {
         self.bytes.load(Relaxed) + old_revision_bytes > total_limit()
     }
@@ -451,8 +449,8 @@ impl http_body::Body for TrackedBody {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            // A buffer that other responses share, such as an event for all watchers, is not
-            // counted. With `owns_frames`, the buffer's other references are this response's own.
+            // A buffer with other references is assumed to be shared, like an event for all
+            // watchers, and is not counted. `owns_frames` says to count it anyway.
             let is_unshared = self.state.footprint.owns_frames || self.rest.is_unique();
             let bytes = if is_unshared { self.rest.len() } else { 0 };
             self.memory = Some(FrameMemory::new(&self.state, bytes));

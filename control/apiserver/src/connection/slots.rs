@@ -1,13 +1,10 @@
 //! Limits the number of connections, and the memory of their unfinished *heads*: TLS handshakes and
 //! request headers.
 //!
-//! Each of the two limits is a pool. A connection is charged to a *holder*, and when a pool is
-//! full, a connection of the holder that uses the most is closed. The holder is the client's
-//! address until a request has authenticated. From then on, the holder is that request's user,
-//! because all pods of a node share one address and must not close each other's connections.
-//!
-//! A connection with a large read buffer counts as several connections. That number is its
-//! *weight*.
+//! Each limit is a pool. When a pool is full, a connection of the client that uses the most is
+//! closed. A client (a [`Holder`]) is identified by its address at first, and by its user once a
+//! request has authenticated. Otherwise the pods of a node, which share one address, could close
+//! each other's connections.
 //!
 //! [`Connections::admit`] gives each new connection a [`Slot`]. For each request, the server then
 //! calls `read_head` while the headers arrive, `request_arrived` once they are complete, and
@@ -50,7 +47,7 @@ struct State {
     holder: Holder,
     /// The connection's share of the pool `open`.
     open_permit: Option<Permit<Holder>>,
-    /// The number of connections that this connection counts as.
+    /// The number of connections that this one counts as, which grows with its read buffer.
     weight: usize,
     /// Bytes read since the last request arrived, at times when no request was open.
     head_bytes: usize,
@@ -116,10 +113,8 @@ impl Slot {
         Ok(())
     }
 
-    /// Releases the charge for the request's head, and raises the connection's weight if needed.
-    /// The weight never falls, because a connection keeps the read buffer that its largest request
-    /// required. `body` is the number of bytes that will pass through that buffer after the
-    /// headers.
+    /// Releases the charge for the request's head, and raises the connection's weight if its read
+    /// buffer must grow for the head or for `body` bytes. The buffer never shrinks again.
     pub(crate) fn request_arrived(&self, body: usize) {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);

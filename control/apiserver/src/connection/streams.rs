@@ -1,10 +1,9 @@
 //! Limits the number of long-running requests, such as watches and exec sessions. API Priority and
 //! Fairness does not limit such requests.
 //!
-//! Each such request takes a *slot* in a pool that is shared among *holders*. A holder is a user,
-//! the namespace of a service account, or the address of an anonymous client. When a pool is full,
-//! the holder with the most slots gets no more. If a holder with fewer slots needs one, a request
-//! of the largest holder is aborted to free a slot.
+//! Each such request takes a slot in a pool, and is charged to a *holder*: a user, the namespace of
+//! a service account, or the address of an anonymous client. When a pool is full, the holder with
+//! the most slots gets no more, and its requests are aborted to make room for others.
 
 use crate::connection::holder::Holder;
 use crate::connection::retry_after::too_many_requests;
@@ -88,8 +87,8 @@ impl Streams {
             ),
             Kind::Session => (&self.sessions, 1),
         };
-        // Many clients may share an address. Instead of refusing a new request from that address,
-        // the pool therefore aborts the oldest ones.
+        // Many clients may share an address. So an address that has too many slots loses its oldest
+        // requests, instead of having new ones refused.
         let permit = if matches!(holder, Holder::Address(_)) {
             pool.take_replacing(holder.clone(), weight, abort.clone())
         } else {

@@ -19,9 +19,8 @@ impl Cacheable {
         applies.then(|| Self(entry.clone()))
     }
 
-    /// Returns the serialization if no work is needed for it, because it is cached or equals the
-    /// stored bytes. Stored JSON can be used as it is if it is *complete*, which means that it has
-    /// all the keys that [`Self::json`] describes.
+    /// Returns the serialization if no work is needed for it: it is cached, or it is JSON and the
+    /// stored JSON already has the keys that [`Self::json`] would add.
     pub(crate) fn without_encoding(&self, serialization: Serialization) -> Option<Bytes> {
         if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
             return Some(self.0.json.clone());

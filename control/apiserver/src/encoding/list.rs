@@ -95,9 +95,8 @@ impl List {
     }
 
     pub(crate) fn respond(self, context: &RequestContext) -> Result<Response<Body>, ApiError> {
-        // The audit log cannot read a gRPC message. So if the response is audited, a small list is
-        // built as JSON, which the gRPC layer converts later. A large list is encoded for gRPC even
-        // if it is audited, because it could not be streamed otherwise.
+        // The audit log cannot read a gRPC message, so an audited list is built as JSON, which the
+        // gRPC layer converts later. A large list is exempt, because it must be streamed.
         let is_grpc = context.wants_list_message
             && (!context.is_response_audited || self.size() >= MIN_STREAMED_BYTES);
         self.encode(context.accepted, is_grpc, context.holder())
@@ -120,9 +119,8 @@ impl List {
             return Ok(respond::document(StatusCode::OK, json.into(), accepted));
         }
         let size = self.size();
-        // The footprint is the memory that an unread response holds: its own copies of objects
-        // (`retained`), and the store's objects that it refers to (`pinned`).
-        // An item is a copy if no other `Bytes` shares its buffer.
+        // Estimate the memory that the response holds until the client has read it. `retained`
+        // counts the items that only this response has, and `pinned` also those in the store.
         let copies = self.items.iter().filter(|item| item.json.is_unique());
         let footprint = Footprint {
             retained: copies.map(|item| item.json.len()).sum::<usize>()

@@ -11,7 +11,6 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
     // its CRD names. Built-in workloads all have the same paths.
     let (desired, observed, selector) = match caravel_registry::replicas(resource_type) {
         Some(paths) => {
-            // `found` reads the status, and `wanted` reads the spec.
             let (observed, selector) = paths
                 .status_replicas_and_selector(value)
                 .map_err(|error| error.to_string())?;

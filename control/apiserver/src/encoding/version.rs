@@ -1,8 +1,8 @@
-//! Converts between the API version that a client uses and the kind's *typed* version, which is the
-//! one version that has a Rust type. It is also the storage version.
+//! Converts the JSON of requests and responses between the client's API version and the kind's
+//! *typed* version. That is the storage version, and the only one with a Rust type.
 //!
-//! Validation, field management and the store use only typed versions. Any other version has a
-//! `conversion`, with which this module converts the JSON of requests and responses.
+//! Validation, field management and the store use only typed versions. In this module, `version` is
+//! the client's version. Its `conversion` is `None` if it is the typed version itself.
 
 use caravel_api::{ResourceType, versions};
 use caravel_registry::{DecodeError, Object};

@@ -1,11 +1,8 @@
 //! Serves discovery (`/api`, `/apis`), OpenAPI, and the OIDC discovery of the keys that verify service account tokens.
 //!
-//! `caravel_api::discovery` and `caravel_schema::openapi` derive the documents from the catalog of
-//! kinds. This module adds the aggregated API groups, and the *computed* ones: built-in groups such
-//! as `metrics.k8s.io`, whose objects are computed for each request instead of being stored.
-//!
-//! Two things are called aggregated. The `aggregator` proxies the API groups of extension servers.
-//! *Aggregated discovery* is the format that describes all groups in one response.
+//! The documents describe the catalog of stored kinds, the API groups of extension servers
+//! (`aggregator`), and built-in groups such as `metrics.k8s.io`, whose objects are `computed` for
+//! each request.
 
 use crate::connection::body::Body;
 use crate::encoding::respond;
@@ -129,7 +126,8 @@ fn other_openapi_documents(
     )
 }
 
-/// The version and the media type of aggregated discovery, if the client has requested that format.
+/// The version and the media type of *aggregated discovery*, if the client has requested it. That
+/// format describes all groups in one response, and is unrelated to the `aggregator`.
 fn aggregated_format(context: &RequestContext) -> Option<(&'static str, &'static str)> {
     match context.accepted.shape {
         Shape::Discovery => Some(("v2", AGGREGATED)),

@@ -20,7 +20,7 @@ pub(crate) struct Documents(Mutex<VecDeque<(String, Bytes)>>);
 
 impl Documents {
     pub(crate) async fn body(&self, document: &Document) -> Result<Bytes, ApiError> {
-        // A "written" document already holds its serialized form, and needs no cache.
+        // A document that already holds its serialized form needs no cache.
         if document.is_encoded() {
             return Ok(document.body());
         }

@@ -1,7 +1,6 @@
-//! Serves `/caravel/v1/tunnel`. A *tunnel* is a connection that a node opens, and through which
-//! this server reaches a node that it cannot dial, such as one behind NAT (ADR 64). Each node
-//! periodically *offers* a tunnel. The server accepts with 101, or responds with 204 if it needs no
-//! new tunnel.
+//! Serves `/caravel/v1/tunnel` (ADR 64). This server cannot dial some nodes, such as those behind
+//! NAT, so it reaches them through a connection that they open: a *tunnel*. Each node periodically
+//! offers one. The server accepts with 101, or responds with 204 if it needs no new tunnel.
 //!
 //! Only the connection's client certificate identifies the node. A node's tunnel closes when the
 //! Node is deleted.
@@ -188,6 +187,7 @@ mod tests {
             ("10.0.0.5", "10.0.0.5", false),
             ("fd00::5", "fd00::5", false),
             ("10.0.0.5", "127.0.0.1", false),
+            // The next two nodes are behind NAT, and the last one has a public address.
             ("192.168.1.5", "203.0.113.5", true),
             ("192.168.1.5", "10.0.0.1", true),
             ("203.0.113.5", "203.0.113.5", true),

@@ -120,10 +120,9 @@ pub(crate) fn sandbox_proxied_page(context: &RequestContext, response: &mut Resp
         || context
             .user_agent()
             .is_some_and(|agent| agent.starts_with("Mozilla/"));
-    // `kubectl proxy` sets `X-Forwarded-For`, which a browser cannot do when it navigates to a
-    // page. Pages that are opened through `kubectl proxy` are not sandboxed, because they need
-    // their local storage. That is safe, because the UI keeps no credentials in the origin of that
-    // proxy.
+    // Pages that are opened through `kubectl proxy` are not sandboxed, because they need their
+    // local storage. That is safe: the UI keeps no credentials in that proxy's origin. The proxy is
+    // recognized by `X-Forwarded-For`, which a browser cannot set when it navigates to a page.
     let is_via_kubectl_proxy =
         context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
     if !is_browser && context.info.subresource != "proxy" {

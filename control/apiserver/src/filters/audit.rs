@@ -79,11 +79,9 @@ pub(crate) enum Job {
 pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
     policy: Option<Arc<AuditPolicy>>,
-    /// Limits the bytes of bodies in queued records, fairly among *holders*: the users or
-    /// namespaces that sent the requests. When the pool is full, the holder with the most queued
-    /// bytes has its new records written without bodies. To make room for another holder, the pool
-    /// may stop counting some of the largest holder's bytes. Those bytes stay in memory, because a
-    /// queued record keeps its bodies.
+    /// Limits the bytes of bodies in queued records. When the pool is full, the `Holder` (a user or
+    /// namespace) with the most bytes gets no more bodies recorded. The limit is soft: if the pool
+    /// revokes a permit in favour of another holder, the queued record still keeps its body.
     body_bytes: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
@@ -198,9 +196,8 @@ impl PendingEvent {
         }
     }
 
-    /// Whether a body is recorded. `level` is `Request` to ask about the request's body, and
-    /// `RequestResponse` to ask about the response's. Bodies are never recorded for long-running
-    /// requests or non-resource URLs.
+    /// Whether the policy records bodies at `level`: `Request` for the request's body, and
+    /// `RequestResponse` for the response's. Long-running and non-resource requests record none.
     fn records_body(&self, level: Level, context: &RequestContext) -> bool {
         self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
@@ -286,7 +283,7 @@ impl AuditContext {
                 request: None,
                 response: None,
             });
-            // The user is not known yet. `authenticated` selects the rule again, and sets `holder`.
+            // The user is not known yet. `authenticated` applies the policy again, with the user.
             pending.apply_policy(None, context);
             pending
         }))

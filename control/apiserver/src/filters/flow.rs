@@ -236,7 +236,7 @@ impl FlowControl {
         user: &UserInfo,
         info: &RequestInfo,
     ) -> (u64, Option<OwnFlow>) {
-        // `shared_by_namespace` is empty, except for the flow that a namespace's accounts share.
+        // The second argument is set only for the flow that a namespace's service accounts share.
         let hash = |distinguisher: &str, shared_by_namespace: &str| {
             self.hasher
                 .hash_one((&schema.name, (distinguisher, shared_by_namespace)))

@@ -1,9 +1,7 @@
 //! The aggregation layer: API groups that APIService objects register. Upstream:
 //! k8s.io/kube-aggregator.
 //!
-//! A *backend* is the extension API server behind an APIService, and such an APIService is
-//! *remote*. A *computed* API is built in, but its objects are computed for each request instead
-//! of being stored. The metrics APIs are computed.
+//! An APIService is *remote* if an extension API server, its *backend*, serves it.
 //!
 //! `proxy` forwards requests to a backend, and `backend` builds the backend's address and TLS
 //! settings. `availability` checks each backend and caches its discovery document. `discovery`
@@ -30,6 +28,7 @@ use std::sync::Arc;
 /// The state of the API groups that are not served from the store.
 pub(crate) struct Aggregator {
     pub store: Store,
+    /// The built-in APIs whose objects are computed for each request, such as the metrics APIs.
     pub computed: computed::Groups,
     pub backends: Backends,
 }

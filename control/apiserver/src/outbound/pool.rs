@@ -15,9 +15,10 @@ const MAX_PER_ADDRESS: usize = 128;
 const MAX_IDLE: Duration = Duration::from_secs(60);
 
 /// The key of a connection: its `host:port`, its TLS settings, and an identifier of the front-proxy
-/// CA bundle. The identifier is set only if the connection presents the front-proxy client
-/// certificate. It keeps old connections from being reused after a step of a CA rotation, because
-/// an aggregated API server verifies the certificate again for every request.
+/// CA bundle if the connection presents the front-proxy client certificate.
+///
+/// A connection must not be reused after that bundle changes, because an aggregated API server
+/// verifies the client certificate again for every request.
 pub(super) type Key = (String, Tls, Option<String>);
 /// The connections of one key with their last use, the least recently used first.
 type Connections = VecDeque<(SendRequest<Body>, Instant)>;

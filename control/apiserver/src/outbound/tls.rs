@@ -19,8 +19,8 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Builds the client configuration. The argument `front_proxy` is a configuration that trusts
-    /// the cluster's CA and has the front-proxy client certificate.
+    /// Builds the client configuration. The argument, unlike the flag `self.front_proxy`, is a
+    /// ready configuration that trusts the cluster's CA and has the front-proxy client certificate.
     pub(super) fn config(&self, front_proxy: &ClientConfig) -> Result<Arc<ClientConfig>, BoxError> {
         let settings = caravel_http::Tls {
             roots: self.ca_bundle.clone().map_or(Roots::System, Roots::Only),

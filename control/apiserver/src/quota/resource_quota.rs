@@ -1,10 +1,9 @@
 //! Batches the writes that count against a namespace's ResourceQuotas. Each such write raises a
 //! quota's `status.used` by its *charge*, so separate transactions would conflict with each other.
 //!
-//! A *batch* is one transaction, with one update of each quota. A namespace has only one batch in
-//! Raft at a time, and the writes that arrive meanwhile form the next one. A batch's *turn* begins
-//! when the previous batch is done. If a write no longer fits into the quota when its turn comes,
-//! it is *deferred*: it gets a conflict, and passes through admission again.
+//! A batch is one transaction, with one update of each quota. A namespace's batches take turns, and
+//! the writes that arrive during one batch form the next. A write that no longer fits into the
+//! quota is *deferred*: it gets a conflict, and passes through admission again.
 //!
 //! ```text
 //! batch 1   pod a,        used.pods = 1     b, c and d arrive meanwhile
@@ -44,14 +43,11 @@ type Outcome = Result<Committed, CommitError>;
 /// demand, and keeps it only while it is in use.
 #[derive(Default)]
 pub(crate) struct QuotaBatches {
-    /// For each namespace, the lock that a batch holds during its turn. The lock protects a
-    /// revision. A batch must see the `status.used` that the previous batch wrote, so it waits
-    /// until this server's store has reached that revision. Each commit or conflict raises the
-    /// revision.
+    /// For each namespace, the lock that a batch holds during its turn. It holds the revision that
+    /// the next batch must wait for, in order to see the previous batch's `status.used`.
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
-    /// The newest batch for each namespace and *epoch*, which is a leader's Raft term. A
-    /// controller's write carries the epoch in which the controller runs, and an ordinary client's
-    /// write carries none. A transaction has only one epoch, so each epoch needs its own batches.
+    /// The newest batch for each namespace and epoch. A controller's write carries the Raft term
+    /// (epoch) of its leader, and writes of different epochs cannot share a transaction.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
     /// For each namespace, a semaphore that limits the total bytes of its large writes in progress.
     large_write_budgets: Keyed<String, Semaphore>,
@@ -188,9 +184,8 @@ impl Batch {
                     break;
                 }
                 match propose(&store, epoch, txn).await {
-                    // Retry at the revision of the conflicting write. A conflicting deletion
-                    // reports no revision, but it must be at least one revision later than the
-                    // snapshot.
+                    // Retry at the revision of the conflicting write. A deletion reports no
+                    // revision, so advance by at least one.
                     Err(CommitError::Conflict(_, found)) => {
                         *min_revision = found.max(Revision(min_revision.0 + 1))
                     }
@@ -302,7 +297,6 @@ async fn propose(store: &Store, epoch: Option<Epoch>, txn: Txn) -> Outcome {
 mod tests {
     use super::*;
 
-    /// A large write waits only for other large writes of the same namespace.
     #[test]
     fn a_large_write_waits_only_for_large_writes_in_the_same_namespace() {
         let batches = QuotaBatches::default();

@@ -27,9 +27,10 @@ pub(crate) const MIN_RESERVED_JSON_BYTES: usize = 2 << 10;
 /// Objects from this size on have budgets of their own, so that ordinary ones never wait for them.
 const LARGE_JSON_BYTES: usize = 32 << 10;
 
-/// The owner of a budget. An account has separate budgets in each namespace, since a node or an operator works for many tenants.
+/// The owner of a budget. A [`Holder`] is a user, or all service accounts of one namespace.
 ///
-/// A *holder* is a user, or all service accounts of one namespace.
+/// An account has a separate budget in each namespace, since a node or an operator works for many
+/// tenants.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
     /// A holder's reads. They have their own budget, because a write may wait for a webhook that

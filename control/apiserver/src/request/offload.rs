@@ -1,14 +1,13 @@
-//! Keeps the work on large bodies, objects and lists from blocking the async workers. Clients
-//! decide how large that work is.
+//! Keeps the decoding and encoding of large bodies, objects and lists from blocking the async
+//! workers. Clients decide how large these are.
 //!
 //! A request runs in a [`scope`], and calls [`reserve`] once it knows the *cost* of its work,
 //! measured in bytes of JSON to decode. A small request simply continues on its Tokio worker. A
 //! larger one is *offloaded*: from then on it is polled inside [`blocking`], which hands the
 //! worker's other tasks to another thread.
 //!
-//! Permits bound how many offloaded requests decode and encode at once, which also bounds their
-//! threads and memory. The permits are given out round-robin among *holders*. A request's holder is
-//! its user. For a service account, it is the account's namespace.
+//! Permits limit how many offloaded requests run at once, and so their threads and memory. Permits
+//! are given out round-robin by [`Holder`]: the request's user, or a service account's namespace.
 //!
 //! Work outside a scope, such as a response stream, calls [`run`] or one of its variants instead.
 
@@ -160,9 +159,8 @@ pub async fn reserve(cost: usize) {
     STATE.with(|state| state.permit.replace(Some(permit)));
 }
 
-/// Takes a permit again before the request retries its work. The permit is for the largest cost
-/// that the request has reserved. This is needed because a request releases its permit whenever it
-/// waits.
+/// Takes a permit again before a retry, because a request releases its permit whenever it waits.
+/// The permit is for the largest cost that the request has reserved.
 pub(crate) async fn reserve_again() {
     let cost = STATE.try_with(|state| state.largest_cost.get());
     reserve(cost.unwrap_or(0)).await;

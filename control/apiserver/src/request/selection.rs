@@ -17,8 +17,8 @@ use std::sync::Arc;
 /// A key range with up to this many objects is scanned without an index. Using an index would make
 /// the store build and maintain it for all objects of the kind.
 const SCAN_LIMIT: usize = 64;
-/// [`offload`] moves expensive work off the async worker threads, and measures work in bytes of
-/// JSON to decode. Visiting an entry, or testing it against one requirement, counts as this many.
+/// The cost of visiting an entry, or of testing it against one requirement. Costs are in bytes of
+/// JSON to decode. [`offload`] uses them to move expensive work off the async worker threads.
 const VISIT_COST: usize = 8;
 
 const NAME: &str = "metadata.name";

@@ -5,8 +5,8 @@ use caravel_registry::Resource;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    /// The object's kind, in the API version that has a Rust type. The server works with this
-    /// version internally. Defaulting, admission and validation use this version.
+    /// The object's kind, in the API version that has a Rust type. Defaulting, admission and
+    /// validation use this version.
     pub resource_type: ResourceTypeRef,
     /// The same kind, in the API version that the client sends and receives.
     pub version: ResourceTypeRef,

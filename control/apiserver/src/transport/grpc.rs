@@ -10,10 +10,8 @@
 //! Except for Health, a caller is authenticated before its message is read. An anonymous caller may
 //! send only a few KiB.
 //!
-//! The function `call` is the entry point. It runs `respond`, which has two steps:
-//!
-//! 1. `admit` applies the called service's rule for access, and chooses the message size limit.
-//! 2. `serve` reads the message within that limit, runs the tonic service, and builds the response.
+//! `call` is the entry point. `admit` checks access and chooses the limit on the message's size,
+//! and `serve` then reads the message and runs the tonic service.
 
 mod call;
 mod health;
@@ -158,7 +156,7 @@ async fn admit(
                 .await;
         let is_identified = authenticated.is_ok() && !context.user.is_anonymous();
         let user = is_identified.then(|| context.user.clone());
-        // The service's handler takes this from the request, and sends its HTTP request through it.
+        // The Objects handler uses this `Call` to send its HTTP request through the filters.
         let objects_call = Call::new(grpc.stack.clone(), user, request);
         request.extensions_mut().insert(objects_call);
         return Ok(if is_identified {
@@ -244,9 +242,8 @@ async fn serve(
         Some(charge.map_err(refusal)?)
     };
     let Ok(tonic_response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
-    // An Objects handler cannot return everything through tonic, so it leaves the rest in its
-    // `Call`, as `reply`. For a list, that is a whole response, already encoded, which replaces
-    // tonic's.
+    // An Objects handler leaves in its `Call` whatever it cannot return through tonic, such as
+    // metadata. For a list, it leaves a whole encoded response, which replaces tonic's.
     let reply = objects_call
         .map(|call| call.take_reply())
         .unwrap_or_default();
@@ -263,9 +260,8 @@ async fn serve(
         });
         response
     });
-    // Clients limit the size of metadata, and the details of a failure can fill that limit. So only
-    // a successful call gets further metadata. A call has failed if `grpc-status` is already in the
-    // headers, because a successful call sends its status in the trailers.
+    // A failed call gets no further metadata, because its error details may already fill the
+    // client's size limit. Only a failed call has `grpc-status` in its headers.
     let has_failed = response.headers().contains_key(Status::GRPC_STATUS);
     if !has_failed {
         response.headers_mut().extend(reply.metadata);

@@ -50,9 +50,9 @@ impl Housekeeping {
         self.pagination_snapshots.expire();
         self.dialer.sweep();
         self.machine_requests.sweep(&self.store.snapshot());
-        // Unread responses share a memory limit with the old revisions of objects that readers
-        // still hold (`superseded`). While that limit is exceeded, drop the snapshots of paginated
-        // lists, before any response is aborted.
+        // Old revisions of objects (`superseded`) count towards the memory limit of unread
+        // responses. Paginated lists keep such revisions alive, so drop their snapshots before
+        // aborting responses.
         while self.outbox.is_over(self.store.superseded())
             && self.pagination_snapshots.forget_oldest()
         {}

@@ -5,7 +5,7 @@
 //! [`Internal`] is trusted. The methods that take a URL path, such as `read`, are different: their
 //! requests pass through the HTTP filter chain, and are authorized.
 //!
-//! Before a write starts, it waits for the memory to decode the stored object. It runs in an
+//! A write first reserves the memory for decoding the stored object. The write runs in an
 //! `offload::scope`, so that costly work can move off the async worker threads.
 
 mod garbage;
@@ -42,7 +42,7 @@ use std::sync::Arc;
 /// The maximum size of a response. A limit is needed because the response may come from an
 /// extension API server.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
-/// The size of the request body of a write that has to decode only the stored object.
+/// Tells `reserve` that a write decodes only the stored object, and no request body.
 const NO_BODY_BYTES: usize = 0;
 
 /// The parts of the server that every [`Internal`] client uses.

@@ -1,5 +1,4 @@
-//! The accept loop, [`serve`], which starts a task for each connection. That task runs
-//! [`connection`].
+//! Accepts the API server's connections ([`serve`]), and serves each in a task ([`connection`]).
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness. It
 //! also has a limit on streams, and bounded buffers in both directions. On shutdown it is closed
@@ -7,9 +6,9 @@
 //! ([`crate::connection::slots`]). A client that stops reading is disconnected
 //! ([`crate::connection::outbox`]).
 //!
-//! Two mechanisms keep nodes' heartbeats fast under load. A connection's `Placement` moves the
-//! connection to a dedicated thread for as long as its only requests are renewals of a node's
-//! Lease. The *pacer* limits how many list and watch responses are runnable at once.
+//! Nodes' heartbeats must stay fast under load. So a connection that only renews a node's Lease
+//! moves to a dedicated thread ([`Placement`]), and only a limited number of list and watch
+//! responses are runnable at once ([`Pacer`]).
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
@@ -84,9 +83,8 @@ where
                 () = aborted.cancelled() => {}
             }
         });
-        // hyper has already passed the request to the service, so `placement` already knows whether
-        // this is a Lease renewal. A renewal stays on this thread, and anything else goes to the
-        // workers.
+        // A Lease renewal stays on this thread, and any other request goes to Tokio's workers.
+        // `placement` knows which this is, because hyper calls the service before the executor.
         if self.placement.wants_dedicated() {
             caravel_host::spawn(task);
         } else {
@@ -128,8 +126,8 @@ pub(crate) async fn serve(
     let connections = Connections::new(cores);
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));
-    // The shutdown waits for the tasks in `tracker`, so the pacer is not among them. The pacer
-    // never ends by itself, and responses need it until the end of the grace period.
+    // The pacer must run until the last response is sent, and never ends by itself. So it is not in
+    // `tracker`, whose tasks the shutdown waits for.
     let mut tasks = caravel_supervisor::Tasks::default();
     let task_pacer = pacer.clone();
     tasks.spawn("pacer", async move { task_pacer.run().await });
@@ -288,8 +286,8 @@ async fn connection(
                 {
                     placement.renewed(renewal);
                 }
-                // The pacer has a separate queue for each class of response. A node service is a
-                // node's DNS server or Ingress proxy.
+                // The pacer has a separate queue for each class of response. `is_node_service`
+                // means a node's DNS server or Ingress proxy.
                 let class = match response.extensions().get::<LongRunning>() {
                     Some(LongRunning::Watch) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
@@ -325,8 +323,8 @@ async fn connection(
         }
     });
     tokio::select! {
-        // An upgraded connection outlives this task, so `revoked` cannot close it. Its tunnel takes
-        // the CAs and the certificate from the task-local `CLIENT`, and does that check itself.
+        // An upgraded connection outlives this task, so `revoked` cannot close it. The task-local
+        // `CLIENT` hands it the CAs and the certificate, so that it can make that check itself.
         done = CLIENT.scope(identity, serving.as_mut()) => return done,
         is_graceful = ends_gracefully => if !is_graceful {
             return Ok(());

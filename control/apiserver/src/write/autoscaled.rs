@@ -34,9 +34,8 @@ pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
             && scale::of(resource_type, &object.to_value())
                 .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
     };
-    // The old object is checked too, because it can have both replicas and the annotation: it may
-    // have been created from the exported manifest of a workload that was scaled to zero. This
-    // write may be a person's scale to zero, which must not keep the annotation.
+    // Check the old object too. A workload that was created from an exported manifest can have both
+    // replicas and the annotation. If a person scales it to zero, the annotation must be removed.
     if is_stale(&*new) || is_stale(old) {
         new.meta_mut().annotations.take_if(|annotations| {
             annotations.remove(AUTOSCALED_TO_ZERO);

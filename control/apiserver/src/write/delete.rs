@@ -2,9 +2,7 @@
 //! Follows upstream's `registry/rest/delete.go`, and `Delete` and
 //! `deletionFinalizersForGarbageCollection` in `registry/generic/registry/store.go`.
 //!
-//! A `Writer` performs writes as one user, and a `Target` names the object. The module `lists` runs
-//! the built-in admission plugins. A `Review` runs the admission webhooks and policies that match
-//! the request.
+//! A `Writer` performs writes as one user, and a `Target` names the object.
 
 use super::retry::{Outcome, Retry};
 use super::stored::{self, Stored};
@@ -155,6 +153,7 @@ impl Writer<'_> {
         target: &Target,
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
+        // A `Review` runs the admission webhooks and policies that match the request.
         let review = self.review(target, Operation::Delete, &|| options.to_json())?;
         let mut retry = Retry::new(self, target);
         loop {
@@ -189,8 +188,8 @@ impl Writer<'_> {
         // A large object is processed off the async workers, and may wait for a permit.
         offload::reserve(entry.json.len()).await;
         let mut loaded = load(target, &entry, review.is_some())?;
-        // `old` is the stored object. `new` is a copy that `prepare` marks for deletion, and is
-        // stored only if the object is kept. Its managedFields are taken from `loaded` later.
+        // `new` is the copy that gets marked for deletion. Its managedFields are left out here, and
+        // `encode::for_storage` puts them back.
         let mut new = loaded.current().copy();
         new.meta_mut().managed_fields = None;
         let old = loaded.object.clone();
@@ -268,7 +267,7 @@ impl Writer<'_> {
     }
 }
 
-/// Runs the built-in admission plugins, and then the webhooks and policies of `review`.
+/// Runs the built-in admission plugins (`lists`), and then the webhooks and policies of `review`.
 async fn admit(
     admission: &mut Admission<'_>,
     review: Option<&Review<'_>>,

@@ -1,9 +1,8 @@
 //! Performs API writes for callers in this process, such as the built-in controllers. These writes
 //! bypass the HTTP request filters, so each write must itself reserve the memory for decoding.
 //!
-//! A `Target` names the object to write, and an `Input` is the new object. A write reserves two
-//! things. `InProcess::reserve` waits for memory. `offload::reserve`, inside an `offload::scope`,
-//! waits for a turn at the CPU if the write is costly, and keeps it off the async workers.
+//! A `Target` names the object to write, and an `Input` is the new object. The module `offload`
+//! keeps costly writes off the async workers, and `offload::reserve` waits for a turn at the CPU.
 
 use super::input::Input;
 use super::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Writer, Written};
@@ -58,9 +57,9 @@ impl<'a> InProcess<'a> {
         }
     }
 
-    /// Reserves the memory to decode `added` bytes of JSON and the stored object, if there is one.
-    /// It waits until that memory is available. The two reservations are from the caller's own
-    /// budget and from that of all controllers. A small object needs none.
+    /// Waits for the memory to decode `added` bytes of JSON plus the stored object. The memory is
+    /// taken from two budgets: the caller's own, and that of all controllers. A small object needs
+    /// none.
     pub(crate) async fn reserve(self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
         let stored = self.pipeline.store.snapshot().entry(&target.key());
         let bytes = added + stored.map_or(0, |entry| entry.json.len());
@@ -87,7 +86,7 @@ impl<'a> InProcess<'a> {
             let _reservation = self.reserve(&target, input.cost()).await;
             offload::reserve(input.cost()).await;
             let object = input.object(&target.resource_type)?;
-            // Of a kind with a conversion webhook, controllers change only the metadata.
+            // If a kind has a conversion webhook, controllers change only its objects' metadata.
             if target.subresource.is_empty() && conversion::has_webhook(&target.resource_type) {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }

@@ -51,8 +51,8 @@ struct Write<'a> {
     snapshot: Snapshot,
     /// The old object. It is `None` in a create.
     stored: Option<Stored>,
-    /// A copy of the old object in which each unchanged quantity has the same spelling as in the
-    /// new object, such as `1Gi` instead of `1073741824`. It is `None` if no such copy is needed.
+    /// A copy of the old object that spells equal quantities as the new object does, such as `1Gi`
+    /// for `1073741824`, so that the two compare with `==`. It is `None` if no copy is needed.
     respelled: Option<Box<dyn Object>>,
     origin: Origin,
     /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
@@ -122,9 +122,7 @@ impl<'w> Writer<'w> {
         // In a create or a PUT, the edit returns the request's object. Upstream: `UpdatedObject`.
         let mut new = write.patch(request.verb, edit)?;
         write.apply_defaults(&mut *new);
-        // This stage updates managedFields. It also rewrites equal quantities, such as `1Gi` and
-        // `1073741824`, to the same text in both objects, so that the later stages can compare with
-        // `==`.
+        // This stage updates managedFields, and sets `write.respelled`.
         write.track_fields(&mut new)?;
         // Mutating admission runs first. The kind's strategy then resets the fields that the writer
         // may not set, and a new object gets its UID.

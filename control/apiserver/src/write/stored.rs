@@ -34,8 +34,7 @@ pub(super) struct Stored {
     /// Whether `object` is known to equal the stored bytes, apart from managedFields. If so, an
     /// update can copy the unchanged top-level fields from those bytes, instead of encoding them.
     pub is_verbatim: bool,
-    /// A copy of `object` that `cached` had to make anyway. Keeping the copy saves the caller a
-    /// clone.
+    /// A copy of `object` that is left over from loading it, and saves the caller a clone.
     spare: Option<Box<dyn Object>>,
 }
 
@@ -56,9 +55,8 @@ impl Stored {
         let object = resource
             .cached_or_decoded(entry.decoded(), &entry.json)
             .map_err(ApiError::internal)?;
-        // Admission or an earlier release may have stored the object in a form that is not
-        // canonical, so a copy is normalised and compared with the original. If the two are equal,
-        // the copy is kept for the caller to edit.
+        // Admission or an earlier release may have stored an object that is not in canonical form,
+        // so normalise a copy. If that changes nothing, the copy becomes the `spare`.
         let mut copy = object.clone_object();
         resource.normalise(&mut *copy);
         let is_verbatim = resource.same(&*copy, &*object);

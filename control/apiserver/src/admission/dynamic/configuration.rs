@@ -1,10 +1,8 @@
 //! Compiles and caches the admission webhooks, policies and bindings in a snapshot of the
 //! datastore. Each object is compiled once per revision.
 //!
-//! `Cache::current` is the entry point. If any of those objects has changed,
-//! `Configuration::updated` compiles the changed ones with the functions in `KINDS`, and sorts the
-//! results into the mutating and the validating `Phase`. Every write has its own revision, so a
-//! revision identifies one version of one object.
+//! The entry point is `Cache::current`. Compiled objects are cached by revision alone, because no
+//! two objects have the same revision.
 
 use super::matching::Matcher;
 use caravel_api::{ApiError, KeyRange, Kind, Revision};

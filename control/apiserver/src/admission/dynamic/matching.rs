@@ -136,15 +136,17 @@ mod tests {
     fn rules_select_a_version() {
         let versions = ["", "events.k8s.io"]
             .map(|group| ResourceTypeRef::from(by_resource(group, "v1", "events").unwrap()));
-        // Each case has the rule's group, resource, scope and match policy, then the request's
-        // subresource, and finally the API group in which the rule is expected to match.
+        // The request is always for core `events`. Each case has the rule's group, resource, scope
+        // and match policy, the request's subresource, and the API group in which the rule matches.
         for (group, resource, scope, policy, subresource, expected) in [
             ("", "events", "*", "Exact", "", Some("")),
             ("*", "*", "Namespaced", "Equivalent", "", Some("")),
             ("*", "*", "Cluster", "Equivalent", "", None),
+            // `*` covers no subresource, but `events/*` also covers the resource itself.
             ("*", "*", "*", "Equivalent", "status", None),
             ("*", "*/status", "*", "Equivalent", "status", Some("")),
             ("*", "events/*", "*", "Equivalent", "", Some("")),
+            // A rule for the other group of Events matches only with `Equivalent`.
             (
                 "events.k8s.io",
                 "events",
@@ -188,6 +190,7 @@ mod tests {
             assert_eq!(chosen(&resources, "CREATE", None), expected);
             assert_eq!(chosen(&resources, "CREATE", Some("b")), None);
             assert_eq!(chosen(&resources, "DELETE", Some("a")), None);
+            // As an exclusion, the same rule excludes exactly the requests that it matched.
             resources.exclude_resource_rules = resources.resource_rules.take();
             assert_eq!(
                 chosen(&resources, "CREATE", Some("a")).is_none(),

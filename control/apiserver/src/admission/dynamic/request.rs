@@ -1,13 +1,9 @@
 //! A request as webhooks and policies see it: its attributes, and its objects as JSON in the API
 //! version that a rule matches.
 //!
-//! A request's `target` names its object. `target.version` is the resource in the API version that
-//! the client uses, and `target.resource_type` is the same resource in the server's internal
-//! version.
-//!
-//! For some requests, webhooks see another kind than the resource's own; `body_kind` names it. For
-//! `scale`, the objects are converted to Scales and back (`encode_objects`, `decode_mutated`).
-//! Other such bodies, such as an Eviction, arrive as JSON and are never converted.
+//! A few requests have a *special body*, whose kind is not the resource's own, such as the Scale of
+//! the subresource `scale`. A Scale is derived from the stored object, and converted back after a
+//! mutation. Other special bodies, such as an Eviction, arrive as JSON and are never converted.
 
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
@@ -37,21 +33,21 @@ pub(crate) struct Caller<'a> {
     pub dry_run: bool,
 }
 
-/// The webhook responses that this request has received. They are reused when the write is retried.
-/// The key is a pair: the memory address of the `Webhook`, and the AdmissionRequest that was sent
-/// to that webhook.
+/// The webhook responses so far, which are reused when the write is retried. The key is the memory
+/// address of the `Webhook`, and the AdmissionRequest that was sent to it.
 type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
 
 pub(super) struct Request<'a> {
     pub caller: Caller<'a>,
+    /// The request's object. `target.version` is its resource in the client's API version, and
+    /// `target.resource_type` is the same resource in the server's internal version.
     pub target: Target,
     pub operation: &'static str,
     pub responses: Mutex<Responses>,
     options: Value,
     /// The requested API version of the resource, followed by its equivalent versions.
     versions: Vec<ResourceTypeRef>,
-    /// The group, version and kind of the request's body, if that is not the object itself. For
-    /// example, the body of the `scale` subresource is a Scale.
+    /// The group, version and kind of a special body, or `None` for an ordinary request.
     body_kind: Option<(&'static str, &'static str, &'static str)>,
 }
 

@@ -69,7 +69,7 @@ fn valid_number(field: i32) -> Option<u16> {
 }
 
 /// Like [`node_port_of`], but also returns a number that is not a valid port, such as 70000.
-fn given_node_port(entry: &ServicePort) -> Option<i32> {
+fn raw_node_port_of(entry: &ServicePort) -> Option<i32> {
     entry.node_port.filter(|number| *number != 0)
 }
 
@@ -174,13 +174,13 @@ fn may_have_node_ports(service: &Service) -> bool {
 /// the update gives that number to another entry. Upstream:
 /// pkg/registry/core/service/storage/storage.go (`patchAllocatedValues`).
 fn keep_node_ports(entries: &mut [ServicePort], old_entries: &[ServicePort]) {
-    let given: Vec<i32> = entries.iter().filter_map(given_node_port).collect();
+    let given: Vec<i32> = entries.iter().filter_map(raw_node_port_of).collect();
     for entry in entries {
-        if given_node_port(entry).is_some() {
+        if raw_node_port_of(entry).is_some() {
             continue;
         }
         let same_name = old_entries.iter().rev().find(|old| old.name == entry.name);
-        let old_number = same_name.and_then(given_node_port);
+        let old_number = same_name.and_then(raw_node_port_of);
         entry.node_port = old_number.filter(|number| !given.contains(number));
     }
 }
@@ -246,7 +246,7 @@ fn assign_node_ports(
     let mut shared_by_port: BTreeMap<i32, i32> = BTreeMap::new();
     if is_create {
         for entry in entries.iter() {
-            if let Some(number) = given_node_port(entry) {
+            if let Some(number) = raw_node_port_of(entry) {
                 shared_by_port.entry(entry.port).or_insert(number);
             }
         }

@@ -1,12 +1,10 @@
 //! Writes annotations on an Ingress of the built-in controller. Every node runs an Ingress proxy,
 //! and the annotations record the decisions that all proxies must agree on:
 //!
-//! - Which of the Ingress's rules are served. Each namespace has a *budget* of proxy memory, and
-//!   rules beyond it are ignored (ADR 46).
-//! - Whether the Ingress's *extras*, which are configuration snippets and host aliases, fit into a
-//!   separate budget for extras.
-//! - When the Ingress made each of its *claims*. A claim is a host, or the path of a rule that has
-//!   no host. Only one namespace can own it. The oldest claim wins a conflict (ADR 44).
+//! - How many of the Ingress's rules fit into the namespace's budget of proxy memory (ADR 46).
+//! - Whether its configuration snippets and host aliases (*extras*) fit into their own budget.
+//! - When it first *claimed* each of its hosts, and each path of a rule without a host. If two
+//!   namespaces make the same claim, the older claim wins (ADR 44).
 //! - Whether its IngressClass is another name for the built-in class (ADR 63).
 //!
 //! This plugin refuses nothing. It warns of rules that will not be served.
@@ -48,10 +46,9 @@ impl View for Routes {
 
 /// Updates the annotations.
 ///
-/// A claim is dated by the `resourceVersion` of the write that made it. That version is not known
-/// yet during admission, so the annotation only marks the claim as new, and the Ingress's own
-/// `resourceVersion` serves as the date. Any later write changes that version, and must first copy
-/// it into the annotation. That is why this function also runs for status writes.
+/// This must also run for status writes. A claim is dated by the `resourceVersion` of the write
+/// that made it, which admission does not know yet. So the annotation says `new`, and the next
+/// write, of any kind, must replace that with the stored `resourceVersion`.
 pub(crate) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 /// namespace must check such a budget.
 const ANY_POD: &str = "";
 
-/// Indexes each budget by one `=` or `in` requirement of its selector, with one index key (*term*)
-/// for each value that the requirement accepts. An eviction looks up each of the pod's labels. The
-/// pod has at most one value for the indexed label, so no budget is found twice.
+/// Finds budgets by a pod's labels. A budget is indexed by one requirement of its selector. For
+/// example, `app in (web, db)` gives the index keys (*terms*) `app=web` and `app=db`. A pod has
+/// only one value for `app`, so looking up all its labels finds no budget twice.
 static BY_SELECTOR: Index<PodDisruptionBudget> = Index::of_entry(|entry| {
     let budget = entry.decode::<PodDisruptionBudget>().ok();
     let terms = budget.and_then(|budget| required_terms(&selector(&budget)).pop());

@@ -113,9 +113,7 @@ async fn get(
 }
 
 impl Change {
-    /// Applies the change to the Scale of the workload `object`. Then copies from the new Scale to
-    /// the workload: the replica count, its entries in managedFields, the annotation that an
-    /// autoscaler has scaled to zero, and the resourceVersion, which is the write's precondition.
+    /// Applies the change to the Scale of the workload `object`, and copies the result to `object`.
     fn apply_to(
         &self,
         object: &mut Value,
@@ -147,6 +145,7 @@ impl Change {
 
         set_replicas(resource_type, object, replicas);
         autoscaled::copy(&new, object);
+        // The Scale's resourceVersion becomes the precondition of the write.
         object["metadata"]["resourceVersion"] = new["metadata"]["resourceVersion"].clone();
         // `tracked` is a Scale with the new managedFields. A server-side apply has already computed
         // them. For other changes, they come from comparing the old and the new replica count.
@@ -240,9 +239,8 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
 
 /// Warns of unknown fields, or refuses them under strict validation.
 ///
-/// An apply without `spec.replicas` can remove the count, and an absent count means zero. An apply
-/// with a misspelt `replicas` could therefore stop every pod. So an apply without `spec.replicas`
-/// is accepted only if it has the kind Scale and no unknown fields.
+/// A misspelt `replicas` in an apply could remove the count, and so stop every pod. An apply
+/// without `spec.replicas` must therefore have the kind Scale and no unknown fields.
 fn check_fields(
     context: &RequestContext,
     writer: &Writer<'_>,
@@ -250,8 +248,7 @@ fn check_fields(
     sent: &Value,
     is_apply_without_replicas: bool,
 ) -> Result<(), ApiError> {
-    // kubectl sends the parent's kind. In that case, only `spec.replicas` is read, even if the
-    // parent's own schema has no such field.
+    // kubectl sends the parent's kind. Only `spec.replicas` is read then, so no schema is checked.
     if sent["kind"] == target.resource_type.kind.as_str() {
         let why = "an applied scale of the parent's kind must have spec.replicas";
         return if is_apply_without_replicas {

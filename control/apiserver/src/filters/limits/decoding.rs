@@ -2,12 +2,8 @@
 //! This happens before the request takes a seat of API Priority and Fairness. The memory is charged
 //! to the [`Holder`], which is the user or, for a service account, the account's namespace.
 //!
-//! [`reserve`] makes two separate estimates:
-//!
-//! - The bytes of JSON that the request will decode (`json_size`) determine how much is reserved.
-//! - For a write, the size of the decoded object (`may_be_huge`) determines whether the request
-//!   also needs one of a few permits for huge objects. It waits for that permit in
-//!   [`Reserved::turn`], after it has taken its seat.
+//! A write of an object that takes megabytes once decoded also needs a *turn*: one of a few permits
+//! that all users share. It waits for that permit in [`Reserved::turn`], after it has its seat.
 
 use super::Limits;
 use crate::connection::body::{self, Body};
@@ -28,8 +24,7 @@ use serde::de::IgnoredAny;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An object that takes this many bytes once decoded is *huge*. A write of a huge object must wait
-/// for a *turn*, which is one of a few permits that all users share.
+/// An object that takes this many bytes once decoded is *huge*, and its write needs a turn.
 const HUGE_DECODED_BYTES: usize = 4 << 20;
 /// The longest protobuf or YAML body that is converted to JSON to estimate its decoded size. A
 /// longer one counts as huge.
@@ -122,9 +117,9 @@ pub(crate) async fn reserve(
     if bytes < MIN_RESERVED_JSON_BYTES {
         return Ok(Reserved::default());
     }
-    // A request that waits here is in no flow control queue, so their limits do not apply to it. To
-    // bound the number of such requests, each is charged to `inbox`, the memory pool for request
-    // bodies, even if it has no body. If the pool revokes the charge, the request fails with 429.
+    // The number of waiting requests must be bounded, and no flow control queue limits them yet. So
+    // each is charged to `inbox`, the memory pool for request bodies, even if it has no body. If
+    // the pool revokes the charge, the request fails with 429.
     let waiting = limits.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))?;
     let wait_for_memory = async {
@@ -157,15 +152,13 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
                     .ok()
                     .is_none_or(|json| is_huge(&json))
         } else if size > body.len() {
-            // `json_size` raised the size, so the body has YAML aliases or a JSON Patch `copy`, and
-            // can expand to any size.
+            // The body has YAML aliases or a JSON Patch `copy`, and can expand to any size.
             true
         } else if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) {
             // The body is JSON.
             is_huge(body)
         } else {
-            // The body is YAML without aliases. An estimate needs no schema, so no field is known
-            // to be a string.
+            // The body is YAML without aliases. An estimate can do without the schema.
             let is_string_field = false;
             body.len() > MAX_CONVERTED
                 || caravel_yaml::to_json(body, &|_path| is_string_field)

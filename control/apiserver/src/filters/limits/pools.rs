@@ -55,8 +55,8 @@ pub(crate) fn open_stream(
     } else {
         return Ok(None);
     };
-    // A node's stream must be aborted if the node's credentials are withdrawn. For that,
-    // `streams.open` reads `node_credentials` from the extensions, and keeps them in the slot.
+    // A node's stream must be aborted if its credentials are revoked, which works only while this
+    // handle exists. `streams.open` copies the handle from the extensions into the slot.
     if let Some(node_credentials) = &context.revocable {
         request.extensions_mut().insert(node_credentials.clone());
     }

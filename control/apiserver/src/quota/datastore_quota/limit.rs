@@ -1,18 +1,16 @@
 //! Decides whether the datastore's quota allows a namespace's objects to grow. It does no I/O.
 //!
-//! After a write, the size of its namespace may be at most a *multiple* of the space that is still
-//! free. The largest namespace is therefore refused first, and always leaves room for smaller ones.
-//! The multiple rises with the write's `Priority`, so important writes still fit when ordinary ones
-//! are refused. For example:
+//! One namespace must not be able to fill the datastore. So after a write, its size may be at most
+//! a multiple of the space that is still free. The multiple rises with the write's `Priority`, so
+//! important writes still fit when ordinary ones are refused:
 //!
 //! ```text
 //! quota 100, one namespace   Ordinary (4 x free)    stops at 80, with 20 free
 //!                            Status  (19 x free)    stops at 95, with  5 free
 //! ```
 //!
-//! Every namespace that is smaller than the largest one gets a larger multiple. Suppose that
-//! namespace A has grown to 57 with `Status` writes, B holds 40, and 3 are free. With a multiple of
-//! 4, A would have blocked B's ordinary writes (40 > 4 x 3). With 20, they still fit (40 < 20 x 3).
+//! These multiples are for the largest namespace. All others get a multiple of at least 20, so they
+//! can still write after the largest one has been stopped.
 
 /// How much the cluster needs a write, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +34,7 @@ pub(super) enum Priority {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
     pub bytes: u64,
-    /// The bytes that were in use when this quota took effect. For priorities above `Ordinary`, the
-    /// quota is at least 5/4 of this value, so that controllers still work in a cluster that was
-    /// already above the quota.
+    /// The bytes that were in use when this quota took effect.
     pub baseline: u64,
     /// How many servers admit writes.
     pub servers: u64,
@@ -64,7 +60,8 @@ impl Limit {
         used > self.priority_quota() / 10 * 11
     }
 
-    /// The quota in bytes for writes with a priority above `Ordinary`.
+    /// The quota in bytes for writes with a priority above `Ordinary`. It is at least 5/4 of
+    /// `baseline`, so that controllers still work in a cluster that began above its quota.
     fn priority_quota(&self) -> u64 {
         self.bytes.max(self.baseline / 4 * 5)
     }
@@ -80,12 +77,10 @@ impl Limit {
         largest: impl FnOnce() -> u64,
     ) -> bool {
         let priority_quota = self.priority_quota();
-        // The columns are the quota in bytes, the multiple for the largest namespace, and the
-        // multiple for any smaller namespace. The multiples have two properties:
+        // The multiples are chosen with two aims:
         //
-        // - All values in the last column exceed all values in the middle column, so the largest
-        //   namespace is refused first whatever the priorities.
-        // - The values in the last column are close together, so the important writes of one
+        // - The largest namespace is refused first: its multiples (4 to 19) are below all others.
+        // - The other multiples (20 to 30) are close together, so that the important writes of one
         //   smaller namespace leave room for the ordinary writes of another.
         let (quota, multiple, multiple_if_smaller) = match priority {
             Priority::Ordinary => (self.bytes, 4, 20),

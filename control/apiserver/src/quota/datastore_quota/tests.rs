@@ -1,13 +1,9 @@
 //! Tests of the datastore's quota: which writes it admits, and how it counts writes in flight.
 //!
-//! Each write has a *priority*. From lowest to highest, these are `Ordinary`, `Small` (a client's
-//! small update), `Healing` (a controller keeps a workload running), `Status` (existing pods or
-//! deletions need the write) and `System`. As the datastore fills, the largest namespace is refused
-//! first, beginning with its writes of the lowest priority.
-//!
-//! A namespace may hold at most a multiple of the free space. For the largest namespace, the
-//! multiple is 4 for `Ordinary`, 5 for `Small`, 9 for `Healing` and 19 for the rest. A smaller
-//! namespace gets 20 or more.
+//! A namespace may hold at most a multiple of the space that is still free. The multiple depends on
+//! the write's *priority*. For the largest namespace it is 4 for `Ordinary`, 5 for `Small`, 9 for
+//! `Healing`, and 19 for `Status` and `System`. With a quota of 100, a lone namespace's `Ordinary`
+//! writes thus stop at 80, with 20 free. Smaller namespaces get a multiple of at least 20.
 
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
@@ -159,9 +155,8 @@ fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller
                 random.random_range(0..LIMIT.bytes / 2),
             );
             assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
-            // After the write, every namespace below `protected_size` must still have room for
-            // ordinary writes. `protected_size` is the writer's size if the writer is the largest
-            // namespace, and two thirds of the writer's size otherwise.
+            // Every namespace that is smaller than `protected_size` must still have room for
+            // ordinary writes.
             let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
             let protected_size = if is_largest {
                 sizes[writer]

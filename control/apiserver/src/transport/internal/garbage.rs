@@ -1,9 +1,8 @@
 //! Collects garbage where the owner or the dependent is stored in an extension (aggregated) API server.
 //!
-//! A *sweep* has several *rounds*. Each round lists the extension servers' objects, and finds the
-//! owners that no longer exist. It then deletes their dependents, or updates owner references and
-//! finalizers, as `owners::plan` decides. An object is *local* if it is in this cluster's own
-//! store, and *remote* if an extension server stores it. [`Internal`] is the in-process API client.
+//! An object is *local* if it is in this cluster's own store, and *remote* if an extension server
+//! stores it. A *sweep* lists the remote objects, finds the owners that no longer exist, and
+//! deletes or updates their dependents. [`Internal`] is the in-process API client.
 
 use super::owners::{self, GcAction, GcObject};
 use super::resources::{self, Item, StoredKind};

@@ -12,8 +12,7 @@ use std::collections::BTreeSet;
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// An object in an extension server, in which case `is_remote` is true, or an object in the
-/// cluster's own store whose owner is in an extension server.
+/// An object in an extension server (`is_remote`), or a local object with an owner in one.
 pub(super) struct GcObject {
     pub path: String,
     pub meta: ObjectMeta,

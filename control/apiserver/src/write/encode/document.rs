@@ -1,9 +1,6 @@
 //! Assembles stored JSON from an object's top-level members and its managedFields. A *member* is a
 //! key with its value, and a `Node` points to one in existing JSON text.
 //!
-//! The *slot* is the byte range of the resourceVersion's value, where the store inserts the
-//! revision.
-//!
 //! Kubernetes' Go types write some keys even when they are unset, such as
 //! `"creationTimestamp":null`. A document that has all those keys is *complete*, and can be served
 //! unchanged (`docs/adr/037-*`). The first key shows which form a stored document has:
@@ -36,6 +33,7 @@ pub(super) struct Document<'a> {
 
 pub(super) struct Json {
     text: String,
+    /// The byte range of the resourceVersion's value, where the store inserts the revision.
     slot: Range<usize>,
 }
 
@@ -138,9 +136,8 @@ impl<'a> Document<'a> {
         Json { text, slot: 0..0 }
     }
 
-    /// Writes `metadata`, and returns the slot. The members are copied in their sorted order, and
-    /// managedFields and the resourceVersion are inserted at their places in that order. The
-    /// exception is an object without a resourceVersion, which gets an empty one at the start:
+    /// Writes `metadata` with its keys in sorted order, and returns the range of the
+    /// resourceVersion's value. An object without a resourceVersion gets an empty one at the start:
     ///
     /// ```text
     /// with a version   labels, managedFields, name, resourceVersion, uid

@@ -1,6 +1,7 @@
-//! Checks, for every built-in kind, that two fast paths do not change the bytes that are stored.
-//! `for_comparison` omits unchanged top-level fields when managedFields are computed. `for_storage`
-//! uses the module `text` instead of `plain`, the reference encoder.
+//! Checks, for every built-in kind, that two fast paths do not change the bytes that are stored:
+//!
+//! - `for_comparison` omits unchanged top-level fields when managedFields are computed.
+//! - `for_storage` uses the fast encoder `text` instead of the reference encoder `plain`.
 //!
 //! A *history* is a random object and a series of random edits of it. `CARAVEL_SEEDS` sets the
 //! number of histories for each kind.
@@ -208,7 +209,7 @@ async fn fast_paths_give_the_same_managed_fields_and_bytes_for_every_kind() {
             writes += check_history(&store, resource_type, seed).await;
         }
     }
-    // A history stops early if an edit removes a required field. That must stay rare: with three
-    // seeds, full histories have 1, 8 and 8 writes, and the average must remain above 3.
+    // A history stops early if an edit removes a required field, which must stay rare. Without
+    // early stops, three seeds make 1, 8 and 8 writes.
     assert!(writes > 3 * histories, "{writes} writes");
 }

@@ -4,12 +4,11 @@
 //! general encoder.
 //!
 //! Kubernetes' Go types write some keys even if their field is unset, such as
-//! `"creationTimestamp":null`. A stored document is *complete* if it has all these keys, and can
-//! then be served unchanged. The encoder adds the missing nulls if that is enough to make the
-//! document complete. If keys with other values are missing too, the document is stored
-//! *incomplete*, without any added nulls, and is completed when it is read.
+//! `"creationTimestamp":null`. A document is stored in one of two forms:
 //!
-//! Each result carries the object's `Meta`, the parsed metadata that the store indexes.
+//! - *Complete*: the missing keys are added as nulls, so that it can be served unchanged.
+//! - *Incomplete*: nothing is added until it is read. This form is used if a missing key needs a
+//!   value other than null, such as an empty struct.
 
 use std::sync::Arc;
 
@@ -59,12 +58,12 @@ pub(super) fn members(
     let document = Document::new(kept.chain(new.root().children()), managed_fields)?;
     let json = match document.complete() {
         Some(json) => json,
-        // The new document is incomplete, so it must have no added nulls. But the stored document
-        // is complete, so the members copied from it may have such nulls.
+        // An incomplete document must have no added nulls, but the members that were copied from a
+        // complete one may have some.
         None if caravel_protobuf::is_complete(&stored.json) => return None,
         None => document.incomplete(),
     };
-    // The store's `Meta` includes `spec.nodeName`, so it can be reused only if `spec` is unchanged.
+    // The parsed metadata includes `spec.nodeName`, so it is reused only if `spec` is unchanged.
     let meta = match changed.has("spec") {
         true => Arc::new(document.meta()?),
         false => stored.meta.clone(),

@@ -63,7 +63,7 @@ impl Write<'_> {
                 return done(old.json.clone(), old.entry.revision, is_deleted);
             }
             (Some(encoded), _) if !self.is_create_with_version => encoded,
-            // Only a create with a resourceVersion gets here. Kubernetes also refuses it this late.
+            // Refuse a create with a resourceVersion. Kubernetes also does so only after admission.
             _ => {
                 let why = "resourceVersion should not be set on objects to be created";
                 return Err(ApiError::new(500, "", why));
@@ -72,9 +72,8 @@ impl Write<'_> {
 
         let change = self.change(transaction, &*new, &encoded, results).await?;
         let is_deleted = matches!(change, Change::Delete { .. });
-        // The store caches decoded objects of some kinds, and then takes ownership of `new`.
-        // Another attempt must then decode the object again. Otherwise `new` is kept for that
-        // attempt.
+        // For some kinds, the store takes `new` for its cache of decoded objects, and a retry has
+        // to decode the object again. For other kinds, `new` is kept for the retry.
         let (for_cache, for_retry) = if stored::is_cacheable(target) && !is_deleted {
             (Some(new), None)
         } else {
@@ -113,7 +112,7 @@ impl Write<'_> {
         let key = self.target.key();
         let expect = match &self.stored {
             Some(old) => Expect::At(old.entry.revision),
-            // This is the dry run of a create that would replace a built-in APIService.
+            // A real create replaces a built-in APIService, so its dry run must not fail on one.
             None if self.writer.options.ignores_existing => Expect::Any,
             None => Expect::Absent,
         };

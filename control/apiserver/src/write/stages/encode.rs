@@ -23,8 +23,8 @@ impl Write<'_> {
         transaction: &Transaction<'_>,
         new: &dyn Object,
     ) -> Result<Option<Encoded>, ApiError> {
-        // Admission may have added changes of other objects. A `Change::Check` is only a
-        // precondition.
+        // A write is not a no-op if admission has added writes of other objects. A `Change::Check`
+        // is only a precondition.
         let mut other_changes = transaction.admission.changes.iter();
         if let Some(stored) = &self.stored
             && self.target.resource().same(new, &*stored.object)

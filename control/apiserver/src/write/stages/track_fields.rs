@@ -5,9 +5,7 @@
 //! The same comparison finds *respellings*: equal values that the old and the new object write
 //! differently, such as `1Gi` and `1073741824`.
 //!
-//! A `Writer` performs writes as one user, and a `Write` is one attempt to write an object. A
-//! write's `origin` is `Server` if the server itself changed the object, and `Tracked` if
-//! server-side apply has already updated managedFields.
+//! A `Writer` performs writes as one user, and a `Write` is one attempt to write an object.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -64,8 +62,8 @@ impl Write<'_> {
             stored: &stored_managed_fields,
             sent: sent_managed_fields.as_deref(),
         };
-        // Returns the new managedFields. Each `Node` is the parsed JSON of an object. With
-        // `Tracked`, the new object came with its final managedFields, so nothing is computed.
+        // Returns the new managedFields. Each `Node` is the parsed JSON of an object. `Tracked`
+        // means that server-side apply has already computed them.
         let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
             Origin::Tracked => sent_managed_fields.clone().unwrap_or(EMPTY_MANAGED_FIELDS),
             _ => managed::track_update(old, new, lists, ty, &manager).into(),

@@ -31,9 +31,8 @@ impl Write<'_> {
         }
         lists::validate(&mut transaction.admission, Some(&mut *new), self.old()).await?;
 
-        // `review` runs the webhooks and policies that match this write. In a retry, they run again
-        // only if the object differs from the object that they accepted, for example in its cluster
-        // IP.
+        // `review` runs the matching webhooks and policies. A retried write skips them if they have
+        // already accepted the same object. A retry can change the object, such as its cluster IP.
         let equals_new = |accepted: &dyn Object| resource.same(accepted, new);
         if let Some(review) = self.review
             && !results.validated.as_deref().is_some_and(equals_new)

@@ -333,6 +333,7 @@ async fn the_size_of_labels_and_annotations_is_limited() {
         object["metadata"][field] = all.into();
         object.to_string()
     };
+    // Labels count only towards the limits of the whole object. Annotations may have 256 KiB.
     for (count, field, want) in [
         (20_000, "labels", 413),
         (20_000, "annotations", 422),

@@ -61,8 +61,10 @@ async fn anonymous_grpc_messages_have_a_size_limit_and_a_deadline() {
     const RESOURCE_EXHAUSTED: &str = "8";
     const UNAUTHENTICATED: &str = "16";
     let (api, _) = server().await;
-    // Each call announces a message of `length` bytes, and never sends it.
+    // Each call announces a message of `length` bytes, and never sends it. 100,000 bytes exceed the
+    // limit for anonymous callers. A call with 100 bytes waits until its deadline.
     for (method, length, status) in [
+        // A user could send this much, so the error names the missing credentials.
         (
             "/caravel.cluster.v1.Objects/ApplyObject",
             100_000,
@@ -78,6 +80,7 @@ async fn anonymous_grpc_messages_have_a_size_limit_and_a_deadline() {
             100_000,
             RESOURCE_EXHAUSTED,
         ),
+        // This service refuses anonymous callers before it reads the message.
         (
             "/caravel.cluster.v1.Cluster/Members",
             100,

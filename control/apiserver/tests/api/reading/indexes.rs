@@ -359,8 +359,8 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
         "fieldSelector=status.phase=Failed",
         "labelSelector=app=mine",
     ];
-    // Each request has a user, a path and the expected status. The query `?node` has no effect, and
-    // only makes its path unique. The 404 shows that the node is authorized to read that Secret.
+    // Each request has a user, a path and the expected status. `?node` only makes a path unique in
+    // `counts`. The 404 means that the node was authorized, but the Secret does not exist.
     let mut requests = vec![
         (
             UserInfo::new("ann", &["team"]),

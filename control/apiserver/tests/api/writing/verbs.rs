@@ -124,8 +124,11 @@ async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_sc
     patch(&api, admin(), (media_type, &path), &replica_set()).await;
     // The steps run in order. `replicas` is the expected result of applying `spec`.
     for (spec, replicas, has_warning) in [
+        // Nobody owns `replicas`, so omitting the field keeps the default.
         (json!({}), 1, false),
+        // Kubernetes would need `force` to take over the unowned field.
         (json!({"replicas": 2}), 2, true),
+        // Now its owner omits the field, which removes the value.
         (json!({}), 0, false),
     ] {
         let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});

@@ -46,9 +46,8 @@ pub(super) fn default_and_check(
     {
         families.push(primary.to_string());
     }
-    // A dual-stack policy adds the second family. But if the Service had two families before, this
-    // update has removed the second one, and adding it again would undo the user's change. Such an
-    // update must also set the policy to `SingleStack`, which validation checks later.
+    // A dual-stack policy adds the second family, unless this update has just removed it.
+    // Validation later requires such an update to set the policy to `SingleStack`.
     let old_families = old.and_then(|old| old.ip_families.as_ref());
     let was_dual_stack = old_families.is_some_and(|names| names.len() == 2);
     let can_be_dual_stack = allows_any_family || cluster.len() == 2;
@@ -153,11 +152,13 @@ mod tests {
             (&[V4, V6], json!({"ipFamilyPolicy": prefer}), "IPv4 IPv6"),
             (&[V4, V6], json!({"ipFamilyPolicy": require, "ipFamilies": ["IPv6"]}), "IPv6 IPv4"),
             (&[V4, V6], json!({"clusterIPs": ["fd00::5"]}), "IPv6"),
+            // A headless Service gets both families in any cluster, unless it has a selector.
             (&[V4], json!({"clusterIP": "None"}), "IPv4 IPv6"),
             (&[V4], json!({"clusterIP": "None", "selector": {"a": "b"}}), "IPv4"),
             (&[V4], json!({"ipFamilyPolicy": require}), "spec.ipFamilyPolicy"),
             (&[V4], json!({"ipFamilies": ["IPv6"]}), "spec.ipFamilies[0]"),
             (&[V4], json!({"clusterIPs": ["fd00::5"]}), "spec.clusterIPs[0]"),
+            // Two families or IPs contradict the default policy, `SingleStack`.
             (&[V4, V6], json!({"ipFamilies": ["IPv4", "IPv6"]}), "spec.ipFamilyPolicy"),
             (&[V4, V6], json!({"clusterIPs": ["10.43.0.9", "fd00::5"]}), "spec.ipFamilyPolicy"),
         ];

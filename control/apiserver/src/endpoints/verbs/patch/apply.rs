@@ -46,8 +46,8 @@ pub(super) async fn apply(
     let mut edit = |current: Option<&Current<'_>>| {
         let object = if let Some(current) = current {
             let mut live = current.old.to_value();
-            // Drop from managedFields the fields that an apply must neither delete nor conflict
-            // with.
+            // Correct stale field ownership first. For example, older releases recorded a Service's
+            // creator as the owner of its `clusterIP`, which this apply could delete.
             ownership::before_apply(resource_type, &mut live, applied);
             let object =
                 target

@@ -84,9 +84,7 @@ pub(crate) async fn remove_conflicting_entry(
     }
 }
 
-/// Deletes a built-in entry, and returns whether the create should be retried. A dry run must not
-/// delete the entry, but must succeed if a real create would. So a dry run sets a flag in
-/// `context`, and is retried once. The flag makes the create ignore the existing entry.
+/// Deletes a built-in entry, and returns whether the create should be retried.
 ///
 /// The built-in API is still served without its entry, so nothing is lost if the create then fails.
 async fn remove(
@@ -94,6 +92,8 @@ async fn remove(
     context: &RequestContext,
     entry: &APIService,
 ) -> Result<bool, ApiError> {
+    // A dry run must not delete the entry. It is retried once with this flag set, which makes the
+    // create ignore the entry.
     if context.query.text("dryRun").is_some() {
         let is_first_attempt = context.would_replace_built_in.set(()).is_ok();
         return Ok(is_first_attempt);

@@ -6,9 +6,9 @@ use caravel_ingress_rules::served::{self, ANNOTATION as SERVED_RULES};
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
-// The annotation `CLAIMS` lists when the Ingress first named each of its hosts. An item has the
-// form `WHENxCOUNT`, and covers `COUNT` hosts. `WHEN` is `new` for the latest write, `r` and a
-// revision, or `t` and a Unix time.
+// Values of the annotation `CLAIMS`, which records when an Ingress first named (claimed) each host.
+// `r812x2` means two hosts at revision 812, `t0x1` one host at Unix time 0, and `newx1` one host in
+// the latest write.
 const ONE_NEW_CLAIM: &str = "newx1";
 const ONE_CLAIM_FROM_1970: &str = "t0x1";
 

@@ -7,9 +7,8 @@ use caravel_net::node::{POD_CIDR_RANK, PROVIDED_NODE_IP};
 
 const NODES: &str = "/api/v1/nodes";
 
-/// A node may not set its own pod CIDR. If a node's pod CIDR overlaps those of other nodes,
-/// admission sets the annotation `POD_CIDR_RANK` to one more than their highest rank. No client can
-/// set or change that annotation.
+/// The annotation `POD_CIDR_RANK` orders the nodes whose pod CIDRs overlap: admission ranks a new
+/// node one above those that it overlaps. The ranks 7 and 0 that the client sends must be ignored.
 #[tokio::test]
 async fn a_node_cannot_set_its_own_pod_cidr_and_overlapping_cidrs_are_annotated() {
     let api = api().await;
