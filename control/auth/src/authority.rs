@@ -464,8 +464,8 @@ impl Authority {
         self.issue(&peer_profile(server))
     }
 
-    /// Signs a node's client certificate, for the user `system:node:<name>`. `machine` is the
-    /// node's name, with a UID that tells it from an earlier, revoked machine of that name.
+    /// Signs a node's client certificate, for the user `system:node:<name>`. `machine` has the
+    /// node's name, and a UID that distinguishes it from an earlier, revoked machine of that name.
     pub fn sign_node_client(
         &self,
         machine: &Machine,

@@ -312,11 +312,8 @@ impl Tokens {
     ///
     /// The issuer is not checked either. Only this cluster has the key, so a validly signed token
     /// always names a current or former issuer of this cluster.
-    ///
-    /// The signature may be from a key of the cluster that this one was migrated from, from the
-    /// previous key during a rotation, or from the current key.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
-        // Use the previous key if the token's header names it, and otherwise the current key.
+        // During a key rotation, the token's header may name the previous key.
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
         let previous = self.previous().filter(is_named);
         let key_id = &previous.unwrap_or(&self.public).kid;
@@ -334,7 +331,8 @@ impl Tokens {
         Ok(claims)
     }
 
-    /// Tries the inherited keys, and then `previous` if it is given, or else the current key.
+    /// Tries the keys of the cluster that this one was migrated from, if any. Then tries
+    /// `previous`, or the current key if `previous` is `None`.
     fn verify_signature(
         &self,
         token: &str,
@@ -345,7 +343,7 @@ impl Tokens {
         {
             return Ok(claims);
         }
-        // The result is cached, so `verify` checks the expiry instead, on every call.
+        // Do not check the expiry here, because the result is cached. `verify` checks it.
         let mut rules = Validation::new(Algorithm::ES256);
         rules.validate_exp = false;
         rules.validate_aud = false;

@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Escalation {
-    /// 403: the write would escalate privileges. In the response, this text follows `is forbidden:
-    /// `.
+    /// 403: the write would escalate privileges. The text ends the response's message.
     #[error("{0}")]
     Forbidden(String),
     /// 404: the role that the binding names does not exist, and the user lacks the `bind` verb for it.

@@ -46,8 +46,8 @@ pub fn observe(time: SystemTime) -> SystemTime {
     time
 }
 
-/// Sets the signing time back to `time`. This is for a signing time that is later than any time
-/// that a majority of the servers has seen.
+/// Sets the signing time back to `time`, after a wrong clock has pushed it into the future. The
+/// caller checks that a majority of the servers confirms `time`.
 pub fn reset(time: SystemTime) {
     *LATEST.lock().unwrap_or_else(PoisonError::into_inner) = (time, Instant::now());
 }

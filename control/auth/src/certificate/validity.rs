@@ -78,12 +78,15 @@ mod tests {
     fn renewal_is_due_between_seven_and_nine_tenths() {
         // The times are in days. The certificate was issued on day 1000, and expires on day 1365.
         for (not_before, jitter, now, due) in [
+            // A `not_before` of 0 is backdated to 1970, and does not lengthen the lifetime.
             (0, 0, 1, false),
+            // Renewal is due on day 1255.5 without jitter, and on day 1328.5 with the most.
             (0, 0, 1255, false),
             (0, 0, 1256, true),
             (0, 255, 1328, false),
             (0, 255, 1329, true),
             (1000, 0, 1255, false),
+            // A certificate that is not valid yet is renewed too.
             (1000, 0, 999, true),
         ] {
             let validity = Validity {
