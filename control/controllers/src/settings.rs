@@ -83,9 +83,8 @@ pub struct LoadBalancer {
 impl Settings {
     pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
 
-    /// How long the leader must remember the time at which it first saw each revision of the store.
-    /// The leader uses those times to measure the age of a node's last heartbeat. So the window is
-    /// the longest timeout that can apply to a node, plus a margin.
+    /// The longest timeout that can apply to a node, plus a margin. To measure the age of a node's
+    /// last heartbeat, the leader must remember for this long when it first saw each revision.
     pub(crate) fn observation_window(&self) -> Duration {
         let longest = self
             .node_grace_seconds

@@ -4,14 +4,13 @@
 //! The largest size that any metric proposes wins. While any metric is unavailable, the target is
 //! not scaled in. Follows `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
 //!
-//! Unlike in upstream, a target with `minReplicas: 0` can be scaled up from zero by HTTP requests:
+//! Unlike in upstream, an HTTP request can *wake* a target with `minReplicas: 0`, which scales it
+//! from zero to one replica. Scaling such a target to zero takes two steps:
 //!
-//! - The target is *asleep* while the built-in Ingress proxies hold the requests for its Services,
-//!   because the target has no pod or is about to lose its last pod. An annotation of the
-//!   autoscaler stores this state.
-//! - The *drain* is a short wait between falling asleep and scaling to zero. It gives the proxies
-//!   time to report requests that are already in flight.
-//! - A *wake-up* scales a sleeping target to one replica, because a proxy has reported a request.
+//! 1. An annotation of the autoscaler marks the target as *asleep*. The built-in Ingress proxies
+//!    then hold new requests for the target's Services.
+//! 2. After a short wait, the *drain*, the last pod is removed. The drain gives the proxies time to
+//!    report requests that are already in flight.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -101,9 +100,8 @@ pub struct Decision {
     /// The names of the pods that have load according to any metric. A scale-down should delete
     /// them last.
     pub loaded: BTreeSet<String>,
-    /// Whether the target is at zero replicas, but still has a pod that the workload's controller
-    /// is about to delete. That pod must get no request, so the target stays asleep until the pod
-    /// is gone.
+    /// Whether the target is at zero replicas, but its last pod is not deleted yet. That pod must
+    /// get no request, so the target stays asleep until the pod is gone.
     has_doomed_pod: bool,
     /// The status that is being built.
     draft: Draft,
@@ -239,9 +237,8 @@ pub fn decide(
         },
     };
     if to == 0 && scale.spec_replicas > 0 && !seen.services.is_empty() {
-        // Step 4. The proxies hold requests only once the autoscaler's annotation says that the
-        // target is asleep, so the drain must not count any earlier time. Until `was_asleep` shows
-        // that the annotation is stored, each evaluation restarts the drain.
+        // Step 4. The drain counts only the time in which the proxies hold requests. So it starts
+        // over until the stored annotation says that the target is asleep.
         let since = match drain_start {
             Some(start) if was_asleep => start,
             _ => at,
@@ -360,9 +357,7 @@ impl Decision {
         let unread = Err("the metric was not read".to_owned());
         let mut largest: Option<(i32, String)> = None;
         let mut failed = Vec::new();
-        // `needs_pod` prevents scaling to zero. It is set by a nonzero `minReplicas`, by a metric
-        // that has reached its target value (`ratio` is the value divided by the target), or by a
-        // metric that proposes more pods than it would for an idle workload.
+        // `needs_pod` prevents scaling to zero.
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
             let reading = seen.readings.get(index).unwrap_or(&unread);
@@ -371,6 +366,7 @@ impl Decision {
                     self.metrics.push(proposal.status);
                     self.loaded.extend(proposal.loaded);
                     let replicas_when_idle = i32::from(measures_idle_pods(spec, seen));
+                    // `ratio` is the metric's value divided by its target value.
                     if proposal.ratio >= 1.0 || proposal.replicas > replicas_when_idle {
                         needs_pod = true;
                     }
@@ -461,11 +457,11 @@ impl Decision {
     }
 }
 
-/// Whether this metric proposes one pod even when that pod is idle, and so must not prevent scaling
-/// to zero.
+/// Whether this metric proposes one pod even for an idle workload. Such a proposal must not prevent
+/// scaling to zero.
 ///
-/// An idle pod still uses memory and a little CPU. Memory is always disregarded. CPU is disregarded
-/// only if requests can wake the target, because CPU usage is otherwise the only sign of work.
+/// An idle pod still uses memory and a little CPU. But if no request can wake the target, CPU usage
+/// is the only sign of work, so it is not treated as idle usage.
 fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
     let of_pod = spec.resource.as_ref().map(|resource| &resource.name);
     let of_container = spec

@@ -35,9 +35,9 @@ pub struct Memory {
     /// The time at which draining began. A target is drained before it is scaled to zero: the
     /// Ingress proxies hold new requests, so that the last pods can be stopped safely.
     pub draining: Option<Moment>,
-    /// Whether the controller has added the annotation `caravel.io/autoscaled-to-zero` to a target
-    /// with zero replicas, and has not yet seen the annotation there. Some targets, such as custom
-    /// resources, may drop the annotation, so it is not written a second time.
+    /// Whether the controller has already rewritten the target's missing annotation
+    /// `caravel.io/autoscaled-to-zero`. Some kinds of target accept that write but drop the
+    /// annotation, and would otherwise be written at every evaluation.
     pub has_annotated: bool,
 }
 

@@ -19,9 +19,8 @@ use super::inputs::pods::{self, Sample, Samples};
 use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 
-/// A pod is *loaded* if it is doing work, and a scale-down deletes loaded pods last. If even the
-/// busiest pod is below this fraction of the target, the differences between pods are noise, and
-/// none counts as loaded.
+/// A pod is *loaded* if it is doing work, and a scale-down deletes it last. No pod counts as loaded
+/// unless the busiest reaches this fraction of the target, because smaller loads are noise.
 const LOADED_FRACTION: f64 = 0.5;
 /// A pod does not count as loaded if its load is below this fraction of the busiest pod's load.
 const IDLE_FRACTION: f64 = 0.25;
@@ -221,9 +220,9 @@ impl ReplicaCalculator<'_> {
         }
     }
 
-    /// Whether the ratio is within the tolerance, either as it is or if the same total load were
-    /// spread over `spec.replicas` pods instead of `pod_count`. During a rollout, more or
-    /// fewer pods share an unchanged load, and that must not cause a rescale.
+    /// Whether the ratio is within the tolerance. A rollout must not cause a rescale merely because
+    /// `pod_count` differs from `spec.replicas`. So it also suffices if the same total load would
+    /// be within the tolerance on `spec.replicas` pods.
     fn is_on_target(&self, ratio: f64, pod_count: f64) -> bool {
         self.tolerance.contains(ratio)
             || self
@@ -286,9 +285,8 @@ impl ReplicaCalculator<'_> {
         } else {
             round_up(usage as f64 / target as f64)
         };
-        // Do not scale in while the existing pods (`status.replicas`) are above the target. Some
-        // custom resources never report that field. It is then zero and `ratio` is infinite, so
-        // they would never scale in, and are exempt.
+        // Do not scale in while the existing pods are above the target. Skip this rule if
+        // `status.replicas` is zero, or a custom resource that never sets it could never scale in.
         let replicas = if ratio > 1.0 && self.status_replicas > 0 {
             replicas.max(self.spec_replicas)
         } else {

@@ -2,10 +2,9 @@
 //! whenever newer metrics can be available. That is normally every 15 seconds, and at once when a
 //! node reports a change of load.
 //!
-//! An *evaluation* is one reconcile of one autoscaler. `control` schedules the evaluations, and
-//! `evaluate` performs one. An autoscaler's *memory* keeps its recent recommendations and rescales
-//! from one evaluation to the next. The memory's *history* is a copy of the rescales that is stored
-//! in an annotation, for the next leader.
+//! `control` schedules the evaluations (reconciles), and `evaluate` performs one. A `Memory` keeps
+//! an autoscaler's recent recommendations and rescales between evaluations. The rescales are also
+//! stored in an annotation, as a `History`, so that the next leader knows them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -51,8 +50,7 @@ const SIGNAL_GAP: Duration = Duration::from_secs(1);
 /// How long a new leader waits before its first evaluations, so that it has scraped metrics by
 /// then.
 const WARM_UP: Duration = Duration::from_secs(4);
-/// A new leader spreads its first evaluations over a period, which is this long for each
-/// autoscaler.
+/// A new leader spreads its first evaluations out, by this much per autoscaler.
 const SPREAD_EACH: Duration = Duration::from_millis(20);
 
 struct Shared {
@@ -69,9 +67,10 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Clears the recorded decisions and load reports when this server stops being the leader, which
-/// drops the future of [`AutoscalerController::run`]. A spawned task must not own this guard. An
-/// aborted task may be dropped after this server leads again, and would clear the new state.
+/// Clears the recorded decisions and load reports when this server stops being the leader.
+///
+/// A spawned task must not own this guard. An aborted task can be dropped late, when this server is
+/// the leader again, and would then clear the new state.
 struct ClearOnDrop {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -292,9 +291,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // The memory measures time as a `Duration`, which cannot be negative. It must also hold
-    // rescales from before this server became the leader. So this clock starts at the longest
-    // stabilization window instead of at zero.
+    // `Memory` also records rescales from before `began`, and a `Duration` cannot be negative. So
+    // this clock starts at the longest stabilization window, not at zero.
     let monotonic = LONGEST_WINDOW + shared.began.elapsed();
     let now = time::now();
     // The first evaluation rebuilds the memory from the autoscaler's status and annotation.
@@ -391,18 +389,16 @@ async fn apply_rescale(
         shared.signals.busy_pods.record_load(pods, &decision.loaded);
     }
     if rescale.to == 0 {
-        // Write the `ScaledToZero` condition first. In the opposite order, if the leader failed
-        // between the two writes, the next leader could assume that a user had scaled the target
-        // to zero, and would never wake it. The target's annotation is not enough, because some
-        // kinds of target do not store it.
+        // Write the `ScaledToZero` condition before scaling. Without it, the next leader could
+        // assume that a user had scaled the target to zero, and would never wake it. The target's
+        // annotation is not enough, because some kinds of target do not store it.
         write_status(shared, &observed.hpa, decision, history).await?;
     }
     target.scale_to(shared, rescale.to, None).await
 }
 
 /// Restores the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release 0.4
-/// did not write it, and `kubectl replace` removes it. Some kinds of target accept the write but do
-/// not store the annotation. `has_annotated` keeps every evaluation from writing to them again.
+/// did not write it, and `kubectl replace` removes it.
 async fn restore_annotation(
     shared: &Shared,
     target: &Target<'_>,
@@ -419,6 +415,7 @@ async fn restore_annotation(
         // Allow another write if the annotation is lost later.
         memory.has_annotated = false;
     } else if !memory.has_annotated {
+        // Write only once, because some kinds of target silently drop the annotation.
         let version = scale.resource_version.as_deref();
         memory.has_annotated = target.scale_to(shared, 0, version).await.is_ok();
     }
@@ -485,13 +482,11 @@ async fn write_status(
     written.map(|_| ())
 }
 
-/// The delay until the next evaluation. The evaluation is timed for just after the oldest pod
-/// sample is renewed, so that a new sample is used at once and not up to a period later. Nodes
-/// measure at different times, so the delay is at least a third of a period. Without pod samples it
-/// is one period. Jitter keeps the autoscalers from being evaluated all at once.
+/// The delay until the oldest pod sample is renewed, so that the next evaluation uses the new
+/// sample at once. With a period of 15 s, a sample that is 4 s old gives 11 s.
 ///
-/// With a period of 15 s, an oldest sample of 4 s gives 11 s, and one of 13 s gives the minimum of
-/// 5 s. The jitter adds 0.3 to 1.2 s.
+/// The delay is at least a third of a period, because nodes measure at different times. Without pod
+/// samples it is one period. Jitter keeps the autoscalers from being evaluated all at once.
 fn next_delay(observed: &Observed, period: Duration, now: Timestamp) -> Duration {
     let samples = observed
         .readings

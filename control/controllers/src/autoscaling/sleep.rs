@@ -1,11 +1,10 @@
 //! Lets an autoscaler scale its target to zero, and back up when a request arrives at the built-in
 //! Ingress proxy.
 //!
-//! An autoscaler's Services are those that route only to its target's pods. They are *asleep* while
-//! the proxies must hold their requests, because the target has no pod or is about to lose its last
-//! pod. Otherwise they are *awake*. The state and the Services are stored in the autoscaler's
-//! annotation `caravel.io/scale-to-zero`. The state is copied to those Services' EndpointSlices,
-//! where the proxies read it. For a Service `web`, the annotation changes like this:
+//! While the target has no pod, or is about to lose its last one, its Services are *asleep*: the
+//! proxies hold their requests. Otherwise they are *awake*. The autoscaler's annotation
+//! `caravel.io/scale-to-zero` has this state and the Services' names. The proxies read a copy of
+//! the state from the EndpointSlices. For a Service `web`, the annotation changes like this:
 //!
 //! ```text
 //! annotation   events while it has this value
@@ -107,9 +106,9 @@ pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// The Services that route to the target's pods and no others, if the autoscaler may scale to zero
-/// and back. `selector` is the pod selector from the target's scale, or `None` if the scale could
-/// not be read.
+/// Returns the Services that route only to the target's pods, or none if the autoscaler cannot
+/// scale to zero and back. `selector` comes from the target's `scale` subresource, and is `None` if
+/// that could not be read.
 pub(super) fn services(
     cluster: &Cluster,
     hpa: &HorizontalPodAutoscaler,

@@ -22,10 +22,8 @@ pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
         .flatten()
         .peekable();
     if conditions.peek().is_none() {
-        // An autoscaler has no conditions if it was restored from a backup without its status.
-        // `Sleep::of` reads its annotation `caravel.io/scale-to-zero`, which says whether the
-        // target is at zero replicas and waiting for a request. In a backup made by release 0.4,
-        // the annotation is the only record of that state.
+        // The status may have been lost in a restore, as from a backup of release 0.4. Fall back to
+        // the annotation `caravel.io/scale-to-zero`, which `Sleep::of` reads.
         return Sleep::of(hpa).is_asleep;
     }
     conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")

@@ -207,9 +207,7 @@ impl Planner<'_> {
         {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
-        // Each Job can advance the two times in the status. A finished Job that `status.active`
-        // still lists gets an Event, and an unfinished Job that is not listed is handled
-        // separately.
+        // Update the times in the status from the Jobs, and compare the Jobs with `status.active`.
         let listed_uids = self.active_uids();
         let jobs = self.jobs.clone();
         for job in &jobs {
@@ -333,9 +331,8 @@ impl Planner<'_> {
         let Some(timetable) = self.timetable_or_warn() else {
             return;
         };
-        // An `@every` schedule counts from the previous run, so the next run cannot be computed
-        // from the current time. The previous run is the one that is due now, if there is one, or
-        // else the last one that was started.
+        // Compute the next run from the previous one, since an `@every` schedule counts from there.
+        // A run that is due now counts as the previous one.
         let due_after = self.due_after();
         let previous_run = timetable
             .latest(due_after, self.now)

@@ -1,14 +1,13 @@
 //! The Job controller: runs pods until enough have succeeded or too many have failed.
 //!
-//! Follows `pkg/controller/job`. A crash at any point neither loses a completion nor counts it
-//! twice. Each pod keeps a tracking finalizer until the Job's status lists it in
-//! `uncountedTerminatedPods` or `completedIndexes`, and is added to the Job's counters once the
-//! finalizer is removed. Removing the finalizer is called *releasing* the pod.
+//! Follows `pkg/controller/job`. A terminated pod is counted in three steps, so that a crash
+//! neither loses it nor counts it twice:
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails normally stops the rest of the plan. In a group that was added with
-//! `Plan::isolate`, it stops only that group. `reconcile` finds the Job's pods, and `advance`
-//! builds the plan for them.
+//! 1. The Job's status lists the pod in `uncountedTerminatedPods` or `completedIndexes`.
+//! 2. The pod is *released*: its tracking finalizer is removed.
+//! 3. The pod is added to the Job's counters.
+//!
+//! A reconcile writes nothing itself. It returns a `Plan`: the API writes to make, in order.
 
 use std::collections::BTreeMap;
 
@@ -81,9 +80,8 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if conditions::is_finished(job) {
         return false;
     }
-    // Normally, a Job disowns a pod that no longer matches its selector. A terminating Job just
-    // ignores such a pod, and ignores all its pods if the selector is invalid. An ignored pod would
-    // keep its finalizer for ever, so it is reported as untracked.
+    // A terminating Job ignores the pods that it does not select, instead of disowning them. They
+    // must count as untracked, or they would keep their finalizer for ever.
     job.metadata.deletion_timestamp.is_none()
         || (selects_its_template(job) && job.selector().matches(labels))
 }
@@ -190,9 +188,9 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     // A pod must keep its finalizer until the status lists it.
     bookkeeping.extend(to_release.iter().map(member::release));
     if last_plan_failed {
-        // A write of the previous plan failed, and may fail again. So write the status first, where
-        // that failure cannot block it. This is safe, because in this case the status counts only
-        // the creations and deletions that have already happened.
+        // A failed write may fail again, and must not block the status. So the status goes first.
+        // That is safe, because it then counts only the pod changes that have already happened.
+        // A failure in an isolated group stops only that group, and not the whole plan.
         plan.isolate(bookkeeping);
         for group in deletions {
             plan.isolate(group);

@@ -1,9 +1,6 @@
 //! Removes the finalizer `batch.kubernetes.io/job-tracking` from pods that no Job will count,
 //! because the Job was deleted, no longer owns them, or has finished.
 //!
-//! `job::tracks` says whether a Job's own controller will remove the finalizer from a pod with
-//! given labels.
-//!
 //! Follows `syncOrphanPod` of `pkg/controller/job/job_controller.go`.
 
 use caravel_api::{Kind, ObjectName};
@@ -81,6 +78,7 @@ fn reconcile(
         }
         let job =
             cluster.get::<Job>(&ObjectName::new(key.namespace.clone(), owner.name.clone()))?;
+        // If the Job still tracks the pod, the Job's own controller will remove the finalizer.
         if let Some(job) = job.filter(|job| job.metadata.uid.as_ref() == Some(&owner.uid))
             && job::tracks(
                 &job,
@@ -128,7 +126,7 @@ mod tests {
                 finalizer_removed,
             ),
             (vec![pod(tracking, owner_reference)], finalizer_removed),
-            // The Job is being deleted in the foreground, and waits for a pod that it does not select.
+            // The Job is terminating and does not select the pod, so it will never count the pod.
             (
                 vec![
                     pod(tracking, owner_reference),

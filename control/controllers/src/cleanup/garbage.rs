@@ -1,13 +1,10 @@
-//! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground and orphan deletion.
+//! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground
+//! and orphan deletion. Follows `pkg/controller/garbagecollector`.
 //!
-//! Follows `pkg/controller/garbagecollector`. Names are reused, so owners are looked up by UID, and
-//! a work queue key holds a UID in place of a name. As in upstream, an owner is *solid* if it
-//! exists and is not being deleted in the foreground. A dependent with a solid owner is kept. An
-//! owner of an unknown kind counts as solid. A cluster-scoped object with a namespaced owner is
-//! never deleted, because that owner cannot be looked up.
+//! Names are reused, so owners are looked up by UID, and a work queue key has a UID as its name.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*.
+//! A reconcile writes nothing itself. It returns a `Plan`: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless it was added with `Plan::isolate`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,8 +41,7 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// The maximum number of dependents that one plan handles.
 const BATCH: usize = 200;
-/// The name of the counter of dependents to skip, because the writes to them failed in earlier
-/// batches. Each reconcile of a key passes the counter to the next.
+/// The name of the counter in which `collect_all` tells its next run how many dependents to skip.
 const SKIPPED: &str = "skipped";
 const RETRY_SKIPPED_SECONDS: i64 = 30;
 /// The maximum number of objects that the search for an ownership cycle visits.
@@ -92,9 +88,8 @@ fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// Whether the changed object's owners need a check. They need none if all are in the object's
-/// namespace and are not being deleted. If such an owner is deleted later, the reconcile of that
-/// owner handles the object. A cluster-scoped object with owners is always checked.
+/// Whether one of the object's owners is missing, is being deleted, or is in another namespace. A
+/// cluster-scoped object with owners is always checked.
 fn may_have_lost_an_owner(changed: &Changed<'_>) -> bool {
     let meta = changed.meta();
     let is_alive = |owner: &Owner| {
@@ -190,12 +185,12 @@ fn reconcile(
 
 /// The state of an owner, as one of its dependents sees it.
 enum OwnerState {
-    /// The owner exists and does not wait for the dependent, or its kind is unknown.
+    /// Upstream's term for an owner that keeps the dependent alive. An unknown kind counts too.
     Solid,
     Absent,
     /// The owner is in another namespace, so it counts as absent.
     InOtherNamespace,
-    /// The owner's kind is namespaced, but the dependent is cluster-scoped.
+    /// A cluster-scoped dependent names a namespaced owner. Such a dependent is never deleted.
     Unresolvable,
     /// The owner is being deleted in the foreground, and waits for its dependents.
     WaitsForDependents,
@@ -247,20 +242,18 @@ fn invalid_namespace_event(cluster: &Cluster, entry: &Entry, owner: &Owner) -> O
     )))
 }
 
-/// Runs [`collect`] on one batch of an owner's dependents. The next batch skips the dependents
-/// whose writes failed, so that they cannot block the remaining ones.
+/// Runs [`collect`] on one batch of an owner's dependents.
 ///
-/// For example, 3 of the first 200 deletions fail. The other 197 dependents need no more writes, so
-/// the failed ones now come first, and the next batch skips 3. After the last batch, the counter is
-/// dropped, and the skipped dependents are retried after `RETRY_SKIPPED_SECONDS`.
+/// Dependents whose writes fail must not block the others. If 3 of the first 200 deletions fail,
+/// those 3 are then first in the list, so the next batch skips 3. They are retried
+/// `RETRY_SKIPPED_SECONDS` after the last batch.
 fn collect_all<'a>(
     cluster: &Cluster,
     dependents: impl Iterator<Item = &'a Arc<Entry>>,
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    // The counter exists only if the previous batch was full. In that case, skip as many dependents
-    // as that batch did, plus those whose writes failed in it.
+    // The counter exists only if the previous batch was full.
     let newly_failed = context.last.refused.len();
     let skipped = match context.last.counters.get(SKIPPED) {
         Some(counter) => counter.times as usize + newly_failed,
@@ -273,7 +266,7 @@ fn collect_all<'a>(
     });
     let batch: Vec<Vec<Action>> = actions_by_dependent.skip(skipped).take(BATCH).collect();
     if batch.len() == BATCH {
-        // Counters are made for retries, hence the names. Here `times` holds the number to skip.
+        // A plan's counters have the type `Attempts`. Here `times` is the number to skip.
         let counter = Attempts {
             times: u32::try_from(skipped).unwrap_or(u32::MAX),
             last: context.now,

@@ -92,8 +92,8 @@ fn reconcile(
     if !finalizers.clone().any(is_own_finalizer) {
         return Ok(plan);
     }
-    // `deletionTimestamp` is rounded down to a second, so one second is added to the delay. A wrong
-    // clock may have put the timestamp far in the future. `abs` skips the delay in that case.
+    // Wait one extra second, because `deletionTimestamp` is rounded down. With `abs`, a timestamp
+    // far in the future, from a wrong clock, causes no wait.
     if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
         plan.again(time::after(deleted.0, PAUSE_SECONDS + 1));
         return Ok(plan);
@@ -111,8 +111,7 @@ fn reconcile(
             content.push((resource_type, entries));
         }
     }
-    // This action deletes the namespace's objects in extension API servers, if there are any such
-    // servers.
+    // Extension API servers store their own objects. Without any such server, the action is `None`.
     let empty_namespace = Operation::Empty {
         namespace: key.name.clone(),
     };
@@ -136,9 +135,8 @@ fn reconcile(
         metadata_finalizers.next().is_some() || !finalizers.clone().all(is_own_finalizer);
     // Conditions are written only if the Namespace will still exist after this reconcile.
     let will_remain = !content.is_empty() || failure.is_some() || has_other_finalizers;
-    // The error message of a failed write may differ each time. Writing each message to the status
-    // would enqueue the Namespace again at once, and so bypass the back-off. So while the failure
-    // lasts, the status is written at most once in `PAUSE_SECONDS`.
+    // Report a lasting failure at most once in `PAUSE_SECONDS`. Its message may differ each time,
+    // and every status write enqueues the Namespace at once, which would bypass the back-off.
     let repeats_failure =
         failure.is_some() && reported_failure_recently(cluster, &namespace, context);
     if will_remain && old_conditions != Some(&conditions) && !repeats_failure {

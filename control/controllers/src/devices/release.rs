@@ -35,8 +35,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name of a timer that the first reconcile starts when it removes the allocation. A plan's
-/// timers are shown to the next reconcile, which here checks only whether this one exists.
+/// Tells the second reconcile that the first has just removed the allocation. It is passed as the
+/// name of a timer, whose elapsed time is not used.
 const DEALLOCATED: &str = "deallocated";
 /// How long an unallocated claim keeps the finalizer. The scheduler adds the finalizer first and
 /// allocates in a second write, so the finalizer must not be removed in between.

@@ -88,10 +88,9 @@ impl Queue {
 
     /// Takes the next key, which is then busy until [`Queue::done`].
     ///
-    /// Once `workers` keys are busy, further keys are taken only from namespaces that have no busy
-    /// key, so that the slow keys of one namespace do not hold up another. These keys use *spare*
-    /// workers. There are as many spare workers as regular ones, plus one for each stalled key. A
-    /// controller with one worker relies on running serially, and has no spare.
+    /// Once `workers` keys are busy, *spare* workers serve the namespaces that have no busy key, so
+    /// that one namespace's slow keys do not hold up another. There are `workers` spare workers,
+    /// plus one for each stalled key. A controller with one worker must run serially, and has none.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
         self.take_if(workers, |_| true)
     }
@@ -146,9 +145,8 @@ impl Queue {
 
     /// Whether the namespace has a busy key.
     ///
-    /// All cluster-scoped keys share the empty namespace, even those of different tenants, such as
-    /// two Namespace objects. If one stalled key made the empty namespace occupied, no other
-    /// cluster-scoped key could get a spare worker. So a stalled cluster-scoped key does not count.
+    /// A stalled cluster-scoped key does not count. Such keys all share the empty namespace, so one
+    /// tenant's stalled key would otherwise keep all the others from getting a spare worker.
     fn is_occupied(&self, namespace: &str) -> bool {
         self.busy.iter().any(|key| {
             let is_exempt = key.namespace.is_empty() && self.stalled.contains(key);

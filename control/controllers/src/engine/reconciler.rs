@@ -250,8 +250,8 @@ impl Reconciler {
     }
 
     /// Reconciles `first`, and then further keys until the batch's time is up. Threads are shared
-    /// fairly among namespaces, and this thread was granted to the namespace of `first`. A key of
-    /// another namespace may therefore join only if its namespace has had no slow reconcile
+    /// fairly among namespaces, and this one was granted to the namespace of `first`. Keys of
+    /// another namespace must not delay it, so they are not taken if their reconciles were slow
     /// recently.
     fn batch(&self, first: TakenKey) {
         let until = Instant::now() + BATCH_TIME;

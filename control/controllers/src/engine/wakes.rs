@@ -172,7 +172,7 @@ impl Wakes {
         let for_all_kinds = self.0.get(ALL_KINDS).into_iter().flatten();
         let mut collected: Vec<(&Subscription, BTreeSet<ObjectName>)> = Vec::new();
         for subscription in for_this_kind.chain(for_all_kinds) {
-            // A wake can ask to be skipped while the cluster has no objects that it would enqueue.
+            // A wake built with `if_any::<K>()` is skipped while no object of the kind `K` exists.
             if subscription.wake.applies(cluster) {
                 collected.push((subscription, BTreeSet::new()));
             }

@@ -59,10 +59,8 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
     routes.0.namespace_of(host).map(str::to_owned)
 }
 
-/// Returns the namespaces that own a host through the Gateway API. These are the namespace of the
-/// Gateway or route that named the host first, and for a route also the namespaces of its Gateways.
-/// The list is empty if no Gateway or route names or serves the host. It is also empty if an
-/// Ingress named the host earlier, unless a Gateway or route serves the host on the shared ports.
+/// Returns the namespaces that own a host through the Gateway API, if any. They are the namespace
+/// of the Gateway or route that owns the host, and for a route also those of its Gateways.
 ///
 /// ```text
 /// revision 10   a route in shop, attached to a Gateway in infra, names a.test
@@ -72,8 +70,7 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     let routes = cluster.view::<IngressRoutes>();
     let ingress_namespace = routes.0.namespace_of(host);
-    // A *rank* says when a host was first named, usually as a revision. The lowest rank wins.
-    // `inherited` returns the rank that the namespace's Ingresses have for the host.
+    // The rank says when the Ingresses first named the host, usually as a revision.
     let ingress_rank =
         ingress_namespace.and_then(|namespace| routes.0.inherited(namespace, Claim::Host(host)));
     // A Gateway or route can own the host in two ways. Each way yields a revision and the owning

@@ -1,10 +1,9 @@
-//! The leader's part of the built-in Ingress controller: it maintains the built-in IngressClass,
-//! and the addresses in the status of that class's Ingresses. Another IngressClass that names the
-//! built-in controller is an *alias*, and its Ingresses are served too.
+//! Maintains the built-in IngressClass, and the addresses in the status of that class's Ingresses.
+//! Another IngressClass that names the built-in controller is an *alias*, and its Ingresses are
+//! served too.
 //!
-//! Whenever an Ingress or its status is written, the API server updates some annotations of the
-//! Ingress: its alias, when it added each host, and how much of it fits into its namespace's memory
-//! budget. If they are outdated, this controller writes the status just to have them updated.
+//! The API server annotates an Ingress on every write, for example with the alias that it uses.
+//! When those annotations are outdated, this controller writes the status just to refresh them.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -54,12 +53,11 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// While the class has this annotation, the controller decides whether it is the default class. The
-/// class is the default unless another class is marked as the default, or a class of another
-/// controller exists.
+/// While the class has this annotation, the controller sets `IS_DEFAULT` on it: to true, unless
+/// another class is the default or belongs to another controller.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
-/// Some indexes only select a subset of the Ingresses. They list the whole subset under this key.
+/// The only key of an index that merely lists the Ingresses that meet a condition.
 const MARKED: &str = "";
 
 fn mark_if(is_marked: bool) -> Vec<String> {
@@ -98,8 +96,8 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     if name == CLASS {
         // The class selects the nodes whose addresses the Ingresses list.
         keys.extend(with_outdated_addresses(changed.cluster));
-        // An alias works only while the built-in class exists. The same holds for the class
-        // `traefik`, which is served while no IngressClass has that name.
+        // Aliases work only while the built-in class exists, so their Ingresses are affected too.
+        // The name `traefik` acts as an alias while no IngressClass has that name.
         let any_namespace = None;
         let all_classes = changed
             .cluster
@@ -170,9 +168,8 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selected = nodes
         .iter()
         .filter(|(_, node)| proxy_nodes.matches(&node.labels));
-    // A status lists only the first `MAX_NODES` nodes by name, so a change to a later node does not
-    // matter. But a node behind NAT may be left out, which makes room for a later node. So the
-    // change is ignored only if none of the first nodes may be behind NAT.
+    // A status lists only the first `MAX_NODES` nodes by name, so a later node is ignored. That
+    // shortcut is unsafe if one of the first nodes may be left out for being behind NAT.
     let last_listed = selected
         .take_while(|(_, node)| !node.may_be_behind_nat)
         .nth(MAX_NODES - 1);
@@ -192,8 +189,8 @@ fn with_outdated_addresses(cluster: &Cluster) -> Vec<ObjectName> {
         return Vec::new();
     };
     let current = digest(&current_addresses(cluster, &proxy_nodes));
-    // Look up the digests that sort before `current`, and those that sort after it. Appending `0`
-    // gives a string that sorts between `current` and the next digest.
+    // Find every digest except `current`, as two ranges. Digests are hexadecimal, so `g` sorts
+    // after all of them, and `current` followed by `0` sorts directly after `current`.
     let (before_all, after_all) = ("", "g");
     let after_current = format!("{current}0");
     let lower = cluster.lookup_range(&BY_ADDRESSES, before_all..current.as_str());
@@ -243,15 +240,15 @@ fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undeco
     };
     let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
     let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
-    // This reads only the Ingress's class name and alias annotation. If the result differs from
-    // `is_class_served`, an alias was created or deleted, and a write must update the annotation.
+    // This says whether the class was served at the Ingress's last write. It differs from
+    // `is_class_served` if an alias has been created or deleted since.
     let is_recorded_as_ours = is_recorded_as_ours(&ingress);
     let mut plan = Plan::nothing();
     if is_class_served {
         let addresses = current_addresses(cluster, &proxy_nodes);
         if has_outdated_budget_annotations(cluster, key, &ingress)
-            // The revision of a write is unknown until the write is stored. So a new host is
-            // annotated with a placeholder, which the next write replaces with that revision.
+            // An annotation records the revision that added each host. A new host has only a
+            // placeholder there, which the next write replaces.
             || claims::has_new(&ingress)
             || !is_recorded_as_ours
             || status_addresses(&ingress) != addresses

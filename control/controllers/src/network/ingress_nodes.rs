@@ -20,8 +20,7 @@ pub(super) struct ProxyAddresses {
     /// Whether the node has an external IP or a public IPv4 address. A public IPv6 address does not count, since home
     /// networks have those too.
     is_public: bool,
-    /// Whether the node is not public and uses WireGuard. A node behind NAT must use WireGuard, so
-    /// a node without it is not behind NAT.
+    /// Whether the node is not public and uses WireGuard, which every node behind NAT needs.
     pub may_be_behind_nat: bool,
     pub internal: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,

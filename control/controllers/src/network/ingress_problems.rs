@@ -1,12 +1,11 @@
 //! Reports, as Events, the parts of an Ingress that the built-in Ingress proxy does not serve:
 //! conflicts, missing backends and unusable certificates.
 //!
-//! The controller reconciles each Ingress, and the special key [`SECRET_LIMITS`]. Events expire, so
-//! the `doctor` command and the web UI compute the same problems with the public functions here.
+//! Events expire, so the `doctor` command and the web UI compute the same problems with the public
+//! functions here.
 //!
-//! The controller reads two *views*, which the store updates at each change. `IngressRoutes` holds
-//! the routing table of all Ingresses of the built-in class, in which `Rules` is one compiled
-//! Ingress. `SharedPortClaims` holds the ports and hosts that Gateways share with the Ingresses.
+//! `cluster.view::<T>()` returns data that the store keeps up to date. `IngressRoutes` is the
+//! routing table, with one `Rules` for each Ingress of the built-in class.
 
 mod secret_limits;
 #[cfg(test)]
@@ -62,8 +61,8 @@ const REPEAT_SECONDS: i64 = 1800;
 const MAX_EVENTS: usize = 8;
 
 const INVALID_CERTIFICATE: &str = "InvalidCertificate";
-/// The work queue key whose reconcile reports the Ingresses that exceed the limits on the number of
-/// Secrets. That reconcile reads all Ingresses, so it runs only while a limit is exceeded.
+/// A work queue key that names no Ingress. Its reconcile reads all Ingresses to report those beyond
+/// the limits on the number of Secrets, so it is queued only while a limit is exceeded.
 const SECRET_LIMITS: &str = "secret-limits";
 
 /// Indexes the Ingresses of the built-in class (`is_recorded_as_ours`) by their Secrets for TLS and
@@ -181,6 +180,7 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
 /// Returns a problem for each of the Ingress's hosts that a Gateway serves instead, because the
 /// Gateway claimed the host first.
 fn lost_to_gateways(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
+    // These are the hosts that Gateways claim on the ports that they share with Ingresses.
     let claims = &cluster.view::<SharedPortClaims>().0;
     let table = &cluster.view::<IngressRoutes>().0;
     if claims.is_empty() {
@@ -268,7 +268,7 @@ pub fn of_rules(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
 
 /// The problem, if any, of the Secret that lists the users for basic authentication.
 pub fn of_users(cluster: &Cluster, rules: &Rules) -> Result<Option<Problem>, Undecodable> {
-    // The compiled Ingress refers to that Secret by a name that also encodes the Secret's format.
+    // `users` has the form `SECRET/LAYOUT`, where the layout is the format of the Secret's data.
     let Some((layout, name)) = rules.options.users().and_then(Layout::of_feed_name) else {
         return Ok(None);
     };

@@ -100,10 +100,9 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Enqueues when the first Ingress of the built-in class appears or the last disappears. Ports 80
 /// and 443 of the nodes are reserved while any such Ingress exists.
 ///
-/// Counting would not work, because the cluster state may already contain later changes: if two
-/// Ingresses are created together, both changes see a count of two. Instead, the key is enqueued if
-/// no existing Ingress sorts before the changed one. Of several first Ingresses, the one with the
-/// lowest key passes this test. After the last deletion, no Ingress exists, so the test passes too.
+/// The Ingresses cannot simply be counted: if two are created together, both changes may see a
+/// count of two. So the test is that no Ingress sorts before the changed one. That holds for one of
+/// the first Ingresses, and also after the last deletion.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
         ingress.is_some_and(|ingress| caravel_ingress_rules::is_recorded_as_ours(&ingress))
@@ -117,8 +116,8 @@ fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
-/// Serves each Service that is this controller's, and *releases* the others: they lose this
-/// controller's condition and finalizer, if they have them.
+/// Assigns addresses to the Services that this controller is responsible for. From the other
+/// Services, `status::release` removes this controller's condition and finalizer.
 fn reconcile(
     cluster: &Cluster,
     _: &ObjectName,
@@ -176,8 +175,8 @@ fn is_ours_to_serve(
     if let Some(class) = class {
         return class == CLASS;
     }
-    // MetalLB assigned the address, and no third controller has taken over. Adopt the Service once
-    // MetalLB has no pool.
+    // A Service that got its address from MetalLB is adopted once MetalLB has no pool, unless
+    // another controller has taken it over (`has_successor`).
     if status::is_of_metallb(service) && !metallb::has_successor(entry) {
         return !has_metallb;
     }

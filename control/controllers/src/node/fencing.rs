@@ -1,12 +1,9 @@
-//! Deletes the pods that an unreachable node has promised to stop by itself, so that they can be
-//! replaced elsewhere. Such a pod is *fenced*: it has opted in to run only while the node's Lease
-//! is renewed.
+//! Deletes the *fenced* pods of an unreachable node, so that they can be replaced elsewhere.
 //!
-//! - The *coverage* is an annotation on a node's Lease. It lists the pods that the node stops if it
-//!   cannot renew the Lease within a given time.
-//! - A *revocation* replaces the coverage once that time has passed. This controller, which runs on
-//!   the leader, writes the revocation. The pods that it lists count as stopped.
-//! - A node is *silent* from the revocation until it renews its Lease again.
+//! A fenced pod has opted in to being stopped by its node if the node cannot renew its Lease in
+//! time. The node lists these pods and the time limit in an annotation of the Lease ([`Coverage`]).
+//! Once that time has passed, the pods count as stopped, and this controller *revokes* the Lease:
+//! it replaces the annotation with a [`Revocation`].
 //!
 //! ```text
 //! the Lease covers pod p for 20 s, and is not renewed for that long
@@ -17,9 +14,8 @@
 //!
 //! Each step begins only once the result of the step before is stored.
 //!
-//! The node may renew its Lease at the moment of the revocation. Both writes name the Lease's
-//! resource version, so only one succeeds. If the renewal wins, nothing is revoked. If the
-//! revocation wins, the node's write fails, and the node thereby learns of the revocation.
+//! A renewal and a revocation can race, but only one succeeds, because both name the Lease's
+//! resource version. A node whose write fails thereby learns of the revocation.
 
 #[cfg(test)]
 mod tests;
@@ -95,8 +91,8 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let is_silent = revocation::of_silent_node(cluster, &key.name).is_some();
-    // A silent node can still have the condition Ready, so the scheduler could put the replacement
-    // pods on it. The node is therefore tainted before any pod is deleted.
+    // A node is *silent* from the revocation until its next renewal. It may still be Ready, so
+    // taint it before deleting any pod, or the replacements could be scheduled to it.
     if let Some(node) = cluster.get::<Node>(key)?
         && let Some(updated) = with_taint(&node, is_silent)
     {

@@ -129,13 +129,12 @@ fn reconcile(
     {
         plan.isolate([Action::update(&labeled)]);
     }
-    // Step 4: the pods. A node that has resumed its heartbeats is skipped even while its condition
-    // is still Unknown, because it reports its pods' readiness itself. A recovering node may report
-    // a pod as ready before the node itself looks healthy. Marking that pod again at once would
-    // make its readiness flap, so the pod is left alone for `grace_seconds`.
+    // Step 4: the pods. A recovering node may report a marked pod as ready again. That pod is left
+    // alone for `grace_seconds`, so that its readiness does not flap.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
         Some("Unknown") if is_overdue => context.settings.node_grace_seconds,
+        // A node that is ready, or has resumed its heartbeats, reports its pods' readiness itself.
         _ => return Ok(plan),
     };
     unready_pods::reconcile(cluster, &key.name, grace_seconds, context, &mut plan);
@@ -187,7 +186,7 @@ fn decide_eviction(
     if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
         plan.running_timers.insert(QUEUE_TIMER.to_owned());
     }
-    // A node that is behind another node (`Queued`) or is rate limited (`Wait`) gets no new taint,
+    // A node that waits for its turn (`Queued`) or for the rate limit (`Wait`) gets no new taint,
     // but keeps one that it has. If no node at all is ready (`Suspended`), the taint is removed.
     let (evicts, requeue_seconds) = match verdict {
         Eviction::Allowed => (true, period),

@@ -90,8 +90,7 @@ fn last_renewal(
         return lease_written;
     };
     let renewed = time::after(lease_written, -i64::from(revoked.seconds));
-    // The node could not renew its Lease while the store accepted no writes. So count the silence
-    // from `writable_since` at the earliest, but never from later than the write to the Lease.
+    // Time in which the store accepted no writes does not count as silence.
     let earliest = writable_since.min(lease_written);
     renewed.max(earliest)
 }

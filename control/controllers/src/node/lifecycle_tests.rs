@@ -34,9 +34,8 @@ fn node(name: &str, words: &str) -> String {
     .to_string()
 }
 
-/// A plan is the result of one reconcile, and its `running_timers` name the timers that it keeps
-/// running. Returns the input for the next reconcile, in which each of those timers has run for
-/// `seconds`.
+/// Simulates that `seconds` pass after the reconcile that returned `plan`. Returns the input for
+/// the next reconcile, in which each of the plan's timers has run for that long.
 fn with_timers_at(seconds: u64, plan: Plan) -> Outcomes {
     let waited = plan
         .running_timers
@@ -192,8 +191,8 @@ async fn taints_follow_the_conditions_and_the_zone() {
     const EVICTS: &str = "not-ready:NoSchedule not-ready:NoExecute";
     const UNREACHABLE: &str = "unreachable:NoSchedule unreachable:NoExecute";
     // The columns are the node, the other nodes, the seconds since the node's first reconcile, and
-    // its expected taints. In each zone, one node every 10 s gets the NoExecute taint, in the order
-    // of their names. The other nodes' names sort first, so they are ahead in that queue.
+    // its expected taints. Unready nodes queue for the NoExecute taint: each zone taints one node
+    // every 10 s. The other nodes are ahead in that queue, because their names sort first.
     #[rustfmt::skip]
     let cases: [(&str, &[&str], u64, &str); _] = [
         ("Ready=True NetworkUnavailable=True", &[], 0, "network-unavailable:NoSchedule"),
@@ -277,16 +276,18 @@ async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
     const FOR_EVER: Option<i64> = None;
     type Tolerated = &'static [Option<i64>];
-    // The columns are the pod's node name (only `m` exists), the pod's metadata, its
-    // `tolerationSeconds` for the node's NoExecute taints `a` and `b`, the seconds that have
-    // passed, and whether the pod is evicted. A list of one item tolerates only `a`, and an empty
-    // list tolerates neither taint.
+    // The node `m` has the NoExecute taints `a` and `b`. The columns are the pod's node, its
+    // metadata, its `tolerationSeconds` for `a` and `b`, the seconds passed, and whether it is
+    // evicted.
     #[rustfmt::skip]
     let cases: [(&str, &str, Tolerated, u64, bool); _] = [
+        // The pod is not scheduled, or its node does not exist.
         ("null", "", &[], 0, false),
         ("deleted", "", &[], 0, false),
+        // The pod tolerates neither taint, or only `a`.
         ("m", "", &[], 0, true),
         ("m", "", &[FOR_EVER], 0, true),
+        // The pod tolerates both taints, and the shorter toleration decides.
         ("m", "", &[FOR_EVER, FOR_EVER], 900, false),
         ("m", "", &[FOR_EVER, Some(0)], 0, true),
         ("m", "", &[Some(5), FOR_EVER], 4, false),

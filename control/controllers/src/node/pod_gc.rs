@@ -81,9 +81,8 @@ fn reconcile(
             fail_and_delete(&entry, &pod, &mut plan)
         }
         Some(node) if is_missing(cluster, node) => {
-            // The node's agent may still run the pod, and be about to register again, so wait out
-            // the quarantine. A timer with the node's name measures the time since the node was
-            // first found missing.
+            // The node's agent may still run the pod, and be about to register again. So wait out
+            // the quarantine, which a timer with the node's name measures.
             let waited = context
                 .last
                 .timer_elapsed
@@ -163,17 +162,20 @@ mod tests {
         };
         let deleted = ", deletionTimestamp: 2026-01-01T00:00:00Z";
         let out_of_service = "{apiVersion: v1, kind: Node, metadata: {name: n}, spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}";
-        // The current time is 00:01:00, so 35 s remain here.
+        // The node has been missing for 5 s at 00:01:00, so 35 s of the quarantine remain.
         let early =
             plan_after_waiting(5, &super::CONTROLLER, "a/p", &[pod(", nodeName: n", "")]).await;
         assert_eq!(early, "again at 2026-01-01T00:01:35Z\n");
         for (objects, expected) in [
+            // The node works, so its kubelet finishes the pod.
             (vec![node.clone(), pod(", nodeName: n", "")], ""),
             (vec![node, pod(", nodeName: n", deleted)], ""),
+            // The node does not exist.
             (
                 vec![pod(", nodeName: n", "")],
                 "status pod a/p\ndelete pod a/p\n",
             ),
+            // On an out-of-service node, only a terminating pod is removed.
             (
                 vec![out_of_service.to_owned(), pod(", nodeName: n", deleted)],
                 "status pod a/p\ndelete pod a/p\n",
@@ -182,8 +184,10 @@ mod tests {
                 vec![out_of_service.to_owned(), pod(", nodeName: n", "")],
                 "",
             ),
+            // An unscheduled pod is removed only if it is terminating.
             (vec![pod("", "")], ""),
             (vec![pod("", deleted)], "status pod a/p\ndelete pod a/p\n"),
+            // A terminal phase is kept.
             (
                 vec![pod("", deleted).replace("Running", "Succeeded")],
                 "delete pod a/p\n",

@@ -5,9 +5,8 @@
 //! `tolerationSeconds` count from when this controller first saw the taint for this pod, not from
 //! the taint's `timeAdded`. It does not matter who set the taint.
 //!
-//! A reconcile returns a `Plan` of API writes, and of the timers that must keep running. A pod that
-//! waits for its eviction is *marked* with a condition, from which the next leader learns when the
-//! wait began. See [`timers`].
+//! A pod that waits for its eviction is *marked* with a pod condition, from which the next leader
+//! learns when the wait began. See [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,9 +38,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// If a pod disappears while its timers run, the next reconcile reports a cancelled eviction. That
-/// would be wrong for a pod that this controller has deleted. So the plan that deletes a pod starts
-/// a timer with this name, and `report_cancellation` reports nothing if that timer is running.
+/// The name of a timer that serves only as a flag. It tells the next reconcile that this controller
+/// has deleted the pod, so that `report_cancellation` does not report a cancelled eviction.
 const DELETION_PLANNED: &str = "evicting";
 
 /// The NoExecute taints of a node. The store keeps this summary for each node that has any.
@@ -176,7 +174,7 @@ fn seconds_rounded_up(duration: Duration) -> i64 {
 
 /// Plans an Event that says that the pod's eviction is cancelled, if one was pending.
 fn report_cancellation(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
-    // These are the timers that the previous reconcile left running.
+    // An eviction was pending if the previous reconcile left its toleration timers running.
     let running = &context.last.timer_elapsed;
     let was_pending = !running.is_empty() && !running.contains_key(DELETION_PLANNED);
     if !was_pending {

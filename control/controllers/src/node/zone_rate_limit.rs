@@ -56,8 +56,8 @@ impl Zone {
     /// The seconds between the tainting of two nodes, or `None` if none may be tainted.
     fn interval(&self) -> Option<i64> {
         let all = self.ready + self.unready;
-        // As upstream, this takes at least three unready nodes. A zone with no ready node counts as
-        // having failed entirely, and keeps the normal rate so that its pods move to other zones.
+        // As upstream, a mostly unhealthy zone has at least three unready nodes. A zone that has
+        // failed entirely keeps the normal rate, so that its pods move to other zones.
         let is_mostly_unhealthy =
             self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * UNHEALTHY_PERCENT;
         match (is_mostly_unhealthy, all > LARGE_ZONE) {
@@ -144,9 +144,8 @@ impl Zones {
             .range(..(time::after(now, 1), String::new()))
             .next_back();
         let next_taint_at = last.map_or(now, |(last, _)| time::after(*last, interval));
-        // Nodes are tainted in the order of their names. If tainting the first node kept failing,
-        // that node would block all the others. So for each interval that `node` has been queued,
-        // it ignores one more node at the front of the queue.
+        // Nodes are tainted in name order, but one whose taint keeps failing must not block the
+        // others. So `node` skips one place in the queue for each interval that it has waited.
         let skipped = (queued.as_secs() / interval.unsigned_abs()) as usize;
         let first_in_line = zone.waiting.iter().nth(skipped);
         if next_taint_at > now {

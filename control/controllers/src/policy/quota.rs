@@ -177,8 +177,8 @@ fn add_unscoped_usage(
     }
 }
 
-/// The total usage of pods, without this namespace's terminating pods whose grace period has
-/// expired. Requeues the quota for the time at which the next grace period expires.
+/// The total usage of pods. A terminating pod of this namespace stops counting when its grace
+/// period expires, so the quota is requeued for the next such time.
 fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Plan) -> Totals<Pod> {
     let mut totals = Arc::unwrap_or_clone(cluster.view::<Totals<Pod>>());
     let terms = time_index::until(namespace, Timestamp::MAX);
@@ -195,10 +195,10 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
 
 /// The usage of the namespace's ResourceClaims, expressed as extended resources.
 ///
-/// The scheduler creates a claim for a pod that requests a device as an extended resource, and
-/// annotates the claim. The pod is already charged for that device, so the pod's charge is
-/// subtracted from the claim's. A user could evade the quota by annotating many claims in the same
-/// way. The charge is therefore subtracted from only one claim for each pod.
+/// A device must not be charged twice. If a pod requests a device as an extended resource, the
+/// scheduler creates a claim for it, so the pod's charge is subtracted from the claim's. That is
+/// done for only one claim per pod, or a user could evade the quota by annotating many claims as
+/// the scheduler does.
 fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();

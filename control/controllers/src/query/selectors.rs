@@ -1,9 +1,8 @@
 //! The reverse of a label query: finds the Services, ReplicaSets or PodDisruptionBudgets that select an object.
 //!
-//! Selectors are kept in a trie. A selector's *path* is its namespace, followed by the labels that
-//! it requires, in sorted order. A label's key and value together form one string, called a *term*.
-//! A search follows only the branches for labels that the object has. The search therefore stays
-//! cheap even if all selectors share one label.
+//! Selectors are kept in a trie. A selector's *path* is its namespace, followed by its required
+//! labels (*terms* such as `app=web`) in sorted order. A search follows only the branches for
+//! labels that the object has, so it stays cheap even if all selectors share one label.
 //!
 //! ```text
 //! shop -> app=db                   Service db

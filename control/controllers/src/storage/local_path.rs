@@ -45,10 +45,10 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The delay before a failed provisioning or expansion is retried.
 const RETRY_SECONDS: i64 = 15;
 
-/// Whether the built-in provisioner expands and deletes this volume. While it is disabled
-/// (`local_storage` is false), Rancher's provisioner may run under the same name, so the name does
-/// not prove who made a volume. The volume must then also have the annotation or the finalizer that
-/// only the built-in provisioner sets.
+/// Whether the built-in provisioner expands and deletes this volume.
+///
+/// While `local_storage` is off, Rancher's provisioner may run under the same name. A volume then
+/// also needs the annotation or the finalizer that only the built-in provisioner sets.
 pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
     let meta = &volume.metadata;
     let mut finalizers = meta.finalizers.iter().flatten();
@@ -200,9 +200,8 @@ fn growth_request(
     })
 }
 
-/// Reads the *ledger*, which says how much disk space each node has left for the claim. Other
-/// claims that wait for a volume use up space in it too. If two claims do not both fit and each
-/// counted the other, neither would get a volume. So only claims with a lower UID count.
+/// Reads how much disk space each node has left for the claim. Other pending claims use up space
+/// too, but only those with a lower UID. Otherwise two claims could block each other for ever.
 fn read_ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }

@@ -21,10 +21,9 @@ use crate::storage::{binding, recycler, shared_fs};
 /// Returns the volume with the deletion finalizer added or removed to match the reclaim policy, or
 /// `None` if no change is needed.
 ///
-/// The finalizer keeps the PersistentVolume until a built-in provisioner has deleted the volume's
-/// data, and is normally removed after that deletion. If the data will never be deleted, this
-/// function must remove the finalizer. As in upstream, a volume that is deleted while it is
-/// Available keeps its data.
+/// The finalizer keeps the PersistentVolume until a built-in provisioner has deleted its data. A
+/// volume whose data will never be deleted must lose the finalizer here, or it would stay for ever.
+/// One example, as in upstream, is a volume that is deleted while it is Available.
 pub fn with_matching_finalizer(
     volume: &PersistentVolume,
     settings: &Settings,
@@ -125,8 +124,8 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
             return failed(volume, "VolumeFailedDelete", &why);
         }
     };
-    // If the previous reconcile could not remove the directory on its node, report that once, and
-    // then retry. `failed` returns no actions once the volume's phase is Failed.
+    // If the previous reconcile could not remove the directory on its node (`Discard`), report that
+    // once, and then retry. `failed` returns no actions once the volume's phase is Failed.
     if let Some(error) = context.last.refusal(Verb::Discard) {
         let report = failed(volume, "VolumeFailedDelete", &error.to_string());
         if !report.actions.is_empty() {
@@ -140,7 +139,6 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         .entry(&Node::resource_type().key("", node))
         .is_some()
     {
-        // `Discard` removes the volume's directory on the node.
         plan.push(Action::Discard {
             node: NodeName::new(node),
             path,

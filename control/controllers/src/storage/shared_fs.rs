@@ -39,8 +39,7 @@ use crate::storage::matching::claim_spec;
 const RETRY_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Each reconcile leaves two values for the next one: a counter of failures, and a timer of the
-/// wait for the current node. The next reconcile finds both under this name in `context.last`.
+/// The name of the failure counter and of the timer that each reconcile passes on to the next.
 const STATE_KEY: &str = "shared-fs";
 
 pub fn provision(
@@ -98,8 +97,7 @@ pub fn delete(
         .as_ref()
         .and_then(|status| status.phase.as_deref());
     // Only the first failure is written to the volume's status, and later ones are only Events.
-    // Each node's error has a different message, so every failure would change the status. That
-    // change would trigger the next reconcile at once, without the back-off.
+    // Otherwise each new message would trigger the next reconcile at once, without a back-off.
     let failed = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
@@ -114,8 +112,8 @@ pub fn delete(
 }
 
 /// Returns a plan that asks a node to create (`Verb::Provision`) or delete (`Verb::Discard`) the
-/// directory. `failed` builds the actions that report a failure of the previous attempt. The
-/// actions in `then` follow once the node has succeeded.
+/// directory, and after that runs the actions in `then`. `failed` builds the actions that report a
+/// failure.
 fn on_a_node(
     cluster: &Cluster,
     volume: PersistentVolumeSpec,
@@ -131,15 +129,15 @@ fn on_a_node(
         plan.actions = failed("no node is ready to mount the file system".into());
         return plan;
     }
+    // `context.last` has the results of the previous reconcile.
     let mut failure_count = context
         .last
         .counters
         .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
     let waited = context.last.timer_elapsed.get(STATE_KEY);
-    // Count a failure if the previous request to a node returned an error (`refusal`), or if the
-    // node has taken too long. A conflict is no failure: it means that the node is still working.
-    // The timer runs only while each plan lists it, so a failure also resets the timer.
+    // The previous attempt has failed if the node returned an error or has taken too long. A
+    // conflict error only means that the node is still working.
     if let Some(error) = context
         .last
         .refusal(verb)
@@ -151,6 +149,7 @@ fn on_a_node(
         failure_count = failure_count.wrapping_add(1);
         plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
     } else {
+        // Keep the timer running. The branches above leave it out, which resets it.
         plan.running_timers.insert(STATE_KEY.into());
     }
     plan.counters.insert(

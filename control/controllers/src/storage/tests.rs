@@ -343,16 +343,16 @@ async fn a_volume_is_bound_released_or_reclaimed() {
 
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
-    // The finalizer keeps a volume until its data is deleted. It is added only to a Bound volume
-    // with the policy Delete that is not terminating. It is removed if the data will stay: under
-    // another policy, or when a volume without a claim (Available) is terminating.
+    // The finalizer keeps a volume until its data is deleted.
     for case @ (policy, phase, is_terminating, had_finalizer, has_finalizer) in [
         ("Delete", "Bound", false, true, true),
+        // The finalizer is added only to a Bound volume that is not terminating.
         ("Delete", "Bound", false, false, true),
         ("Delete", "Bound", true, true, true),
         ("Delete", "Bound", true, false, false),
         ("Delete", "Released", true, true, true),
         ("Delete", "Released", false, false, false),
+        // It is removed if the data will stay: without a claim, or under another policy.
         ("Delete", "Available", true, true, false),
         ("Retain", "Bound", false, true, false),
         ("Retain", "Released", true, true, false),

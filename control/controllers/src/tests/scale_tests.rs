@@ -271,9 +271,8 @@ async fn the_second_volume_that_refers_to_a_claim_is_unbound() {
         harness.put(object).await;
     }
     harness.settle().await;
-    // Both volumes may be reconciled before the claim is bound, and then both refer to the claim.
-    // Recreate that state: unbind the claim, and give the second volume (`spare`) its `claimRef`
-    // back. The claim can have only one volume, so `spare` must be released.
+    // Recreate a race in which both volumes refer to the claim before it is bound. The claim can
+    // have only one volume, so the second (`spare`) must be released.
     let [_, spare, claim] = objects.each_ref().map(testing::key_of);
     let unbind = |claim: &mut Value| {
         claim["spec"]["volumeName"] = Value::Null;

@@ -4,8 +4,7 @@
 //! Follows `pkg/controller/controller_ref_manager.go`. An object that has another controller is
 //! never changed.
 //!
-//! As in upstream, to *claim* objects is to decide which of them to keep, adopt and release. An
-//! `Outline` is a copy of an object without its large fields.
+//! As in upstream, to *claim* objects is to decide which of them to keep, adopt and release.
 
 use std::sync::Arc;
 
@@ -23,7 +22,7 @@ use crate::query::selectors::{Selects, selecting};
 
 /// The objects that an owner controls and selects, and the adoptions and releases that are due.
 pub struct Claimed<K> {
-    /// The objects that the owner keeps.
+    /// The objects that the owner keeps. An `Outline` is an object without its large fields.
     pub owned: Vec<Outline<K>>,
     /// The writes that adopt and release objects. If there are any, the caller makes only these
     /// writes, and continues in the next reconcile, which sees their result.

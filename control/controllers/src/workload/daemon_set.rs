@@ -3,10 +3,7 @@
 //! Follows `pkg/controller/daemon`. Each pod is pinned to its node by node affinity, and bound by
 //! the scheduler. Templates are rolled out node by node, and recorded as ControllerRevisions.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless that write was added with `Plan::isolate`.
-//!
-//! In this file, a *set* is a DaemonSet.
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -135,7 +132,7 @@ fn reconcile(
     // they are the whole plan.
     let (owned_pods, others) = LazyPod::all(cluster, (&set.metadata).into(), &selector);
     let candidates = outlines::<Pod, _>(others.into_iter().map(|pod| pod.entry));
-    // A DaemonSet has no condition for its pods beyond the selector.
+    // The last argument lets the set adopt every pod that its selector matches.
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -179,6 +176,7 @@ fn reconcile(
         changes = rollout::decide(&state);
     }
     add_pod_actions(&state, changes, &mut plan);
+    // A failed write stops the rest of the plan, unless the write is added with `isolate`.
     plan.isolate(delete_old_revisions(&state, &revisions, &owned_pods));
     requeue_when_available(&state, &mut plan);
     let status = status(&state);

@@ -110,7 +110,7 @@ fn step_rollout(
     let deployment = rollout.deployment;
     // Take one step of the rolling update, or else of Recreate. The `scaling` functions return
     // whether they scaled a ReplicaSet.
-    let has_scaled_or_waits = if scaling::is_rolling(deployment) {
+    let is_in_progress = if scaling::is_rolling(deployment) {
         if rollout.new.is_none() {
             return rollout.create_new(cluster, context);
         }
@@ -130,7 +130,7 @@ fn step_rollout(
         scaling::scale_new(&mut rollout)
     };
     let mut plan = Plan::nothing();
-    if !has_scaled_or_waits && progress::is_complete(deployment, &rollout.status) {
+    if !is_in_progress && progress::is_complete(deployment, &rollout.status) {
         clean_up(&rollout, &mut plan);
     }
     rollout.move_changes_to(&mut plan);
@@ -496,8 +496,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
             .as_ref()
             .is_some_and(|node| is_unreachable(cluster, node))
     });
-    // Postponing is meant to keep the reachable old pods running. If none remains, the old
-    // ReplicaSet would only start replacements, which have the old template.
+    // Postponing only serves to keep the reachable old pods running. If they are all terminating,
+    // it would just let the old ReplicaSet start more pods with the old template.
     if reachable.iter().all(|pod| pod.meta.is_terminating()) {
         return None;
     }
@@ -510,10 +510,9 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
         .cloned()
 }
 
-/// Whether the pod tolerates the taints of a failed node. A pod that tolerates `out-of-service` is
-/// never removed from the node. If it tolerates `unreachable`, its replacement may be scheduled
-/// there again. Either way, waiting would not help, because only scaling its ReplicaSet down gets
-/// rid of the pod.
+/// Whether the pod tolerates the taints of a failed node, so that it is useless to wait for the
+/// pod's removal. With `out-of-service`, the pod is never removed from the node. With
+/// `unreachable`, its replacement may be scheduled to the same node.
 fn tolerates_failure(pod: &Pod) -> bool {
     let tolerations = pod
         .spec

@@ -82,10 +82,9 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
 /// Ranks a ReplicaSet as a candidate for being the Deployment's new ReplicaSet. The lowest rank
 /// wins. `None` means that the ReplicaSet's template differs from the Deployment's.
 ///
-/// An identical template ranks before one that is only equivalent, such as one with `1024Mi`
-/// instead of `1Gi`. Ties go to the oldest ReplicaSet. Age alone must not decide, because releases
-/// up to 0.5.0 created a ReplicaSet for each spelling. After an upgrade, the Deployment would roll
-/// back to the oldest of those ReplicaSets.
+/// An identical template ranks before an equivalent one, such as `1024Mi` for `1Gi`. Releases up to
+/// 0.5.0 created a ReplicaSet for each spelling, and an upgrade must not roll back to an older one.
+/// Ties go to the oldest ReplicaSet.
 pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestamp)> {
     let (own, wanted) = (set.spec.template.as_ref()?, &deployment.spec.template);
     same_template(own, wanted).then(|| (own.spec != wanted.spec, created(set)))

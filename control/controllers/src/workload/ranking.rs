@@ -1,9 +1,8 @@
 //! Ranks pods for deletion in a scale-down.
 //!
-//! Follows `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`. In order of precedence, a pod is deleted
-//! earlier if it is unscheduled, is pending, is not ready, has a lower deletion cost, shares its node with more related
-//! pods, became ready more recently, has restarted more often, or is newer. Times are compared on a logarithmic scale.
-//! Unlike upstream, idle pods are deleted before busy ones with the same deletion cost.
+//! Follows `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`. The type `Key` lists the
+//! criteria in order of precedence. Unlike upstream, idle pods are deleted before busy ones with
+//! the same deletion cost.
 //!
 //! An [`Outline`] is a copy of a pod without its large fields.
 
@@ -54,7 +53,8 @@ fn node(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// The sort key of a pod. The pod with the lowest key is deleted first.
+/// The sort key of a pod. The pod with the lowest key is deleted first, so an unscheduled pod is
+/// deleted before a scheduled one, and a new pod before an old one.
 type Key = (
     bool,           // is scheduled
     u8,             // phase

@@ -3,9 +3,8 @@
 //! Follows `pkg/controller/replicaset/replica_set.go`: adoption and release, at most 500 pods at a time, slow start,
 //! deletion by rank, the condition ReplicaFailure.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. An
-//! `Outline` is a copy of a pod with only some of its fields. `context.last` has the results of the
-//! previous plan.
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
+//! `context.last` has the results of the previous plan.
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
@@ -136,9 +135,8 @@ fn scale<O: Kind>(
         on_success: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
         on_failure: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
-    // Pods are created only up to `creation_limit`, which can be less than `wanted`. Pods that are
-    // `stranded` on an unreachable node are not replaced, and one reconcile adds at most `BURST`
-    // pods. A terminating namespace refuses every new pod, so its limit is zero.
+    // Create fewer than `wanted` if pods are `stranded` on an unreachable node, and at most `BURST`
+    // in one reconcile. A terminating namespace refuses every new pod.
     let creation_limit = if namespaces::is_active(cluster, set.metadata.namespace()) {
         wanted
             .saturating_sub(stranded(cluster, set, owned))
@@ -156,6 +154,7 @@ fn scale<O: Kind>(
         plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
+        // An `Outline` is a copy of a pod with only some of its fields.
         let mut ranked: Vec<Outline<Pod>> = outlines(active.iter().map(|pod| pod.entry)).collect();
         let related = related_pods(cluster, set, &ranked);
         // Pods that are serving requests are deleted last.
@@ -196,12 +195,11 @@ fn stranded(cluster: &Cluster, set: &ReplicaSet, owned: &[LazyPod<'_>]) -> usize
         .count()
 }
 
-/// Returns the number of pods whose replacement must wait for the back-off. These pods were created
-/// since the last replacement, and have already terminated. If the back-off has expired, it records
-/// a replacement in `plan` and returns zero.
+/// Returns how many recently failed pods must not be replaced yet. Once the back-off has expired,
+/// it returns zero, and records the replacement in `plan`.
 fn apply_back_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
-    // Without a recent replacement, look back only as far as the back-off remembers.
+    // Count the pods created since the last replacement, or else within the back-off's memory.
     let forgotten_before = backoff::REPLICAS.forgotten_before(context.now);
     let since = plan
         .counters

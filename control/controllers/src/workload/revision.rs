@@ -4,9 +4,6 @@
 //! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds the
 //! patch that `kubectl rollout undo` sends to restore the template. Revisions are matched by
 //! comparing templates; the hash only names them.
-//!
-//! An `Outline` is a copy of an object without its large fields, and `whole()` returns the full
-//! object.
 
 use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -24,7 +21,7 @@ use crate::workload::{adoption, history};
 /// The pod label that identifies the pod's revision.
 pub const HASH: &str = "controller-revision-hash";
 
-/// A workload's revisions.
+/// A workload's revisions. An `Outline` omits an object's large fields until `whole()` is called.
 pub struct Revisions {
     /// The revision of the workload's current template.
     pub current: Outline<ControllerRevision>,

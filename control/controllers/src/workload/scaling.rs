@@ -164,9 +164,9 @@ pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
 /// ```text
 /// 10 replicas and a maxUnavailable of 2: at least 8 pods must stay available
 /// old set: 8 replicas, 7 available       new set: 5 replicas, 2 available
-/// the limit of step 1: 13 replicas - 8 that must stay - 3 new unavailable ones = 2
-/// 1. up to 2 unavailable old replicas may be removed, and there is 1:             8 -> 7
-/// 2. 7 + 2 pods are available, so 1 is spare:                                     7 -> 6
+/// 1. remove unavailable old replicas: there is 1, and the limit is 2              8 -> 7
+///    (limit = 13 replicas - 8 that must stay - 3 new unavailable ones)
+/// 2. remove spare replicas: 7 + 2 pods are available, so 1 is spare               7 -> 6
 /// ```
 fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let old = rollout.old_by_age();
@@ -269,9 +269,8 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
-        // The annotation records the Deployment's replicas at the last scaling. While an active
-        // set's annotation differs from `spec.replicas`, the controller takes the Deployment to be
-        // scaling, and does not continue its rollout.
+        // The set's annotation must be updated to `spec.replicas` too. Until then, the controller
+        // takes the Deployment to be scaling, and does not continue its rollout.
         let wanted_at_last_scaling =
             history::annotation_number(&rollout.sets[at].object, history::DESIRED_REPLICAS);
         if active.is_empty() || wanted_at_last_scaling == Some(wanted) {

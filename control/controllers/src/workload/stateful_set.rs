@@ -189,8 +189,8 @@ fn reconcile(
         label: REVISION_HASH_LABEL,
         max_name: crate::names::MAX_LABEL,
     };
-    // `Revisions` names the revision of `spec.template` `current`. The StatefulSet API names it the
-    // *update* revision, and uses *current* for the revision that a rollout replaces.
+    // `Revisions::current` is the revision of `spec.template`. A StatefulSet calls that its
+    // *update* revision, so it is named `update` from here on.
     let Revisions {
         current: update,
         old,
@@ -255,8 +255,8 @@ fn reconcile(
     }
     let status = status::decide(&state, &mut plan);
     if status != old_status {
-        // The status is normally written last. A write that is refused in every reconcile would
-        // then keep the status from ever being written. So after a refusal, the status goes first.
+        // After a refused write, the status is written first instead of last. Otherwise a write
+        // that is refused in every reconcile would keep the status from ever being written.
         let goes_first = !context.last.refused.is_empty();
         plan.push_status(status::write(&set, status), goes_first);
     }

@@ -1,19 +1,16 @@
 //! A property test of the autoscaler: while one metric is above its target, a workload never
 //! shrinks and never stays at zero, whatever its pods, policies and other metrics are.
 //!
-//! Each random case is a workload, its pods and its metrics, in the notation of `decisions.txt`:
+//! Each random case is written as `WORKLOAD | PODS | METRICS`, as in `decisions.txt`. For example:
 //!
 //! ```text
-//! 2 0-8 there=3 asleep routed | RRU | cpu 50% 900 - 903; value 500 fails
-//! ```
+//! 2 0-8 there=3 | RRU | cpu 50% 900 - 903; value 500 fails
 //!
-//! - The workload is `REPLICAS MIN-MAX`, followed by options. The option `there` sets
-//!   `status.replicas`. If the autoscaler scaled the workload to zero, a condition (`asleep`) or an
-//!   annotation (`annotated`) says so. `routed` means that a request can scale it up again.
-//! - Each pod is a letter for its state, such as `R` for ready and `U` for unready.
-//! - Each metric is its kind, its target and its values, in thousandths. `-` is a missing value.
-//!   Above, the three pods use 900m, an unknown amount and 903m of CPU, and the second metric
-//!   cannot be read.
+//! 2 0-8 there=3       spec.replicas is 2, the bounds are 0 and 8, and status.replicas is 3
+//! RRU                 two pods are ready, and one is unready
+//! cpu 50% 900 - 903   the target is 50%, and the pods use 900m, an unknown amount and 903m
+//! value 500 fails     a second metric has the target 500m, and cannot be read
+//! ```
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -21,9 +18,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::table_tests::Scenario;
 
-/// The kinds of metric, each with a target of 500m. `value` and `share` are object or external
-/// metrics. A `value` is compared with its target directly (`Value`). A `share` is first divided by
-/// the number of replicas (`AverageValue`).
+/// Each kind of metric, with its target of 500m. `value` and `share` are object or external
+/// metrics, whose target types are `Value` and `AverageValue`.
 const METRICS: [&str; 7] = [
     "value 500",
     "share 500",
@@ -35,8 +31,8 @@ const METRICS: [&str; 7] = [
 ];
 /// The kinds of `METRICS` that have a value when there are no pods.
 const METRICS_WITHOUT_PODS: [&str; 2] = ["value 500", "share 500"];
-/// The states from which a pod's is drawn: ready (four times as likely as each other state), never
-/// ready, young and ready, young and unready, pending, failed, and terminating.
+/// The pod states to draw from: ready (`R`, the most likely), never ready (`U`), young and ready
+/// (`Y`), young and unready (`y`), pending (`P`), failed (`F`), and terminating (`T`).
 const POD_STATES: &[u8] = b"RRRRUYyPFT";
 /// Metric values above the target.
 const ABOVE: [i64; 6] = [501, 520, 560, 900, 5000, i64::MAX];
@@ -106,7 +102,9 @@ fn workload(random: &mut StdRng, spec_replicas: i32, status_replicas: i32) -> St
     let mut words = vec![
         format!("{spec_replicas} {min_replicas}-8 there={status_replicas}"),
         format!("recommended={recommendations} changed={rescales}"),
+        // A condition (`asleep`) or an annotation shows that the autoscaler scaled it to zero.
         pick(random, &["asleep", "annotated"]).to_owned(),
+        // `routed` means that a request can scale it up again.
         pick(random, &["routed", ""]).to_owned(),
     ];
     if random.random_bool(0.7) {
@@ -161,8 +159,7 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         metrics.shuffle(random);
 
         let metrics = metrics.join("; ");
-        // This chooses between Resource and Object metrics, and ContainerResource and External
-        // ones.
+        // If true, ContainerResource and External metrics replace Resource and Object metrics.
         let use_other_sources = random.random();
         let mut scenario = Scenario::parse(&workload, &pods, &metrics, use_other_sources);
         let (first_size, _) = scenario.evaluate(0);

@@ -1,9 +1,9 @@
 //! Gathers the inputs for one evaluation of a HorizontalPodAutoscaler: its target's scale, the
 //! target's pods, and its metrics.
 //!
-//! A target with `minReplicas: 0` can be *asleep*: it has no pod, and the Ingress proxies hold the
-//! requests for its Services. Once a proxy reports a request through `Signals`, the target is *in
-//! use*, and must be scaled to one replica without waiting for metrics.
+//! A target with `minReplicas: 0` is *asleep* while it has no pod, and the Ingress proxies then
+//! hold its requests. A request marks the target as *in use*, which wakes it without waiting for
+//! metrics.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ pub async fn observe(
                 &trie,
             )
         });
-    // If requests wait while all pods are on unreachable nodes, the target needs one more pod.
+    // Count the pods on unreachable nodes. If there are no others, a request must add a pod.
     if observed.hpa.spec.min_replicas == Some(0) {
         let active = observed.pods.iter().flatten().filter(|pod| is_active(pod));
         observed.pods_on_lost_nodes =

@@ -68,8 +68,8 @@ pub fn grouped(
     groups
 }
 
-/// A node may report a pod's first Ready condition this long after its containers started. A later
-/// change to `False` therefore means that the pod was ready in between.
+/// A node sets a pod's initial Ready condition at most this long after its containers started. If
+/// the condition became `False` later than that, the pod must have been ready in between.
 const FIRST_STATUS_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether the pod's CPU sample reflects its work and not its start-up.
@@ -87,9 +87,9 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         .as_ref()
         .map_or(Timestamp::MIN, |time| time.0);
     if is_unready {
-        // An unready pod counts if it has been ready before. The sign of that is a Ready condition
-        // that changed well after the pod's start. Unlike in upstream, even a recently started pod
-        // counts then, because it may be failing its probe due to overload.
+        // An unready pod counts if it was ready before, because it may be failing its probe due to
+        // overload. Unlike in upstream, that holds even for a recently started pod. The pod was
+        // ready before if its Ready condition changed well after its start.
         later(started.0, tuning.readiness_delay) <= changed
             || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS_DELAY) <= changed)
     } else {

@@ -1,7 +1,6 @@
 //! Tests how scaling policies and stabilization windows limit an autoscaler's recommendation. It
 //! has upstream's cases (`TestScaleUpOneMetricEmpty` and the following,
 //! `TestNormalizeDesiredReplicas`, `TestScalingWithRules`), and invariants for random inputs.
-//! *Rules* are an autoscaler's `spec.behavior`.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -31,16 +30,18 @@ fn memory(recommended: &[(u64, i32)], changes: &[(u64, i32)]) -> Memory {
 }
 
 #[test]
-fn without_rules() {
+fn without_behavior() {
     let bounds = Bounds { min: 2, max: 20 };
     // The columns are the current size, the new recommendation, earlier recommendations, the
     // expected size, and the expected reasons of `AbleToScale` and `ScalingLimited`.
     for (current, wanted, recommended, expected, able, reason) in [
         (3, 5, &[][..], 5, "ReadyForNewScale", "DesiredWithinRange"),
+        // One step may at most double the size, or raise it to 4.
         (1, 20, &[], 4, "ReadyForNewScale", "ScaleUpLimit"),
         (5, 20, &[], 10, "ReadyForNewScale", "ScaleUpLimit"),
         (15, 30, &[], 20, "ReadyForNewScale", "TooManyReplicas"),
         (5, 1, &[], 2, "ReadyForNewScale", "TooFewReplicas"),
+        // The highest recommendation of the last 300 s wins: 4 here, and 3 in the next row.
         (
             5,
             2,
@@ -76,7 +77,7 @@ fn without_rules() {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn with_rules() {
+fn with_behavior() {
     let policy = |kind: &str, value: i32, period: i32| json!({"type": kind, "value": value, "periodSeconds": period});
     let up = |choice: &str, policies: Vec<Value>| json!({"scaleUp": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
     let down = |choice: &str, policies: Vec<Value>| json!({"scaleDown": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
@@ -300,9 +301,8 @@ fn with_rules() {
     }
 }
 
-/// For any recommendation and history, the size is within the bounds, and with rules it never overshoots the
-/// recommendation. Without rules, upstream scales to the highest recent recommendation, even if
-/// that means scaling up.
+/// The size always stays within the bounds. With `spec.behavior`, it also never overshoots the
+/// recommendation. Without it, upstream may scale up to a higher recent recommendation.
 #[test]
 fn bounds_hold() {
     for seed in 0..5000 {

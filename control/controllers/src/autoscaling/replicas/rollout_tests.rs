@@ -1,12 +1,9 @@
 //! Tests the autoscaler's replica calculation when the number of pods differs from `spec.replicas`,
 //! as it does during a rollout or when the selector matches finished pods.
 //!
-//! Pods are written as letters: `R` is ready and `U` is unready. A *level* is a metric's value in
-//! thousandths. The autoscaler's target is the level 1000, except in the last test, where it is 50%
-//! CPU utilization.
-//!
-//! `pods` builds pods from the letters and their CPU requests. `counting` builds the calculator
-//! from the pods, `spec.replicas`, and the tolerances for scaling down and up.
+//! Pods are written as letters: `R` is ready and `U` is unready. A `level` is a metric's value in
+//! thousandths, and its target is 1000. `counting` builds the calculator from the pods,
+//! `spec.replicas`, and the tolerances for scaling down and up.
 
 use super::tests::{counting, pods, samples, tuning};
 use super::*;
@@ -15,11 +12,15 @@ use super::*;
 fn extra_or_missing_pods_never_reverse_the_direction_of_scaling() {
     let tuning = tuning();
     for (spec_replicas, kinds, level, expected) in [
+        // The load needs 3 pods, but a level below the target never scales up.
         (2, "RRRR", 750, 2),
+        // These two results agree with the direction of the level, so they apply.
         (2, "RRRR", 200, 1),
         (2, "RRRR", 1500, 6),
+        // The load needs 3 or 2 pods, but a level above the target never scales down.
         (4, "RR", 1500, 4),
         (9, "R", 1500, 9),
+        // Spread over `spec.replicas` pods, these loads are within the tolerance of 10%.
         (10, "RRRRRRRR", 1350, 10),
         (20, &"R".repeat(22), 836, 20),
     ] {

@@ -302,9 +302,8 @@ async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_w
 #[tokio::test(start_paused = true)]
 async fn a_pod_on_an_unreachable_node_causes_an_extra_replica() {
     // The columns are the node's Ready condition, the metric's value, whether a request waits, and
-    // the expected replicas. Two pods are on the node. `woken` was there before the node became
-    // unreachable, and so causes an extra replica. `pinned` was placed there afterwards. Its
-    // replacement would be placed on that node too, so `pinned` causes no extra replica.
+    // the expected replicas. Of the node's two pods, only `woken` causes an extra replica. `pinned`
+    // was placed there after the node became unreachable, so its replacement would be too.
     for (ready, queue, is_waiting, expected) in [
         ("True", "5", true, 1),
         ("Unknown", "NaN", true, 2),

@@ -1,10 +1,8 @@
 //! Evaluates a schedule across daylight saving changes, by the rules of cron(8).
 //!
-//! A schedule with a fixed time of day (no `*` in minute or hour) runs only once if the clocks go
-//! back and repeat its time. If the clocks go forward and skip its time, it runs right after the
-//! change. Other schedules run whenever the local time matches. Upstream only matches the local
-//! time, for all schedules, so there a CronJob with a fixed time runs twice or not at all on the
-//! day of a change.
+//! A schedule with a fixed time of day (no `*` in minute or hour) runs exactly once on the day of a
+//! change. In upstream, it may run twice or not at all. Other schedules run whenever the local time
+//! matches.
 //!
 //! ```text
 //! "20 2 * * *", the clocks go from 02:00 to 03:00    runs at 03:00
@@ -51,9 +49,8 @@ impl Timetable {
         while let Some(repeat) = next.filter(|at| self.is_repeat(*at)) {
             next = self.schedule.next(repeat);
         }
-        // A clock change before `next` may skip a run, which then happens at that change. If the
-        // schedule's only time is skipped every year, `next` is `None`, and the search for such a
-        // change is limited to five years.
+        // If a clock change before `next` skips a run, the run happens at that change. `next` is
+        // `None` if the schedule's only time is skipped every year.
         let until = next.unwrap_or_else(|| time::after(after, FIVE_YEARS_IN_SECONDS));
         let changes = self.zone.following(after).map(|change| change.timestamp());
         let mut earlier_changes = changes.take_while(|change| *change < until);
@@ -107,15 +104,20 @@ mod tests {
         // Vienna goes from 02:00 to 03:00 on 29 March, and from 03:00 to 02:00 on 25 October; both at 01:00 UTC.
         // Each case has a schedule in local time, a time in UTC, and the next run after it in UTC.
         for (text, after, expected) in [
+            // 02:20 occurs twice, and a fixed time runs only at the first.
             ("20 2 * * *", "10-24T12:00", "10-25T00:20"),
             ("20 2 * * *", "10-25T00:20", "10-26T01:20"),
             ("20 2,3 * * *", "10-25T00:20", "10-25T02:20"),
+            // Other schedules run in the repeated hour too.
             ("20 * * * *", "10-25T00:20", "10-25T01:20"),
             ("*/30 2 * * *", "10-25T00:30", "10-25T01:00"),
             ("@hourly", "10-25T00:00", "10-25T01:00"),
+            // 02:20 is skipped, so the run happens at the change.
             ("20 2 * * *", "03-28T12:00", "03-29T01:00"),
             ("20 2 * * *", "03-29T01:00", "03-30T00:20"),
+            // The change is on a Sunday, so it skips no run.
             ("20 2 * * mon", "03-28T12:00", "03-30T00:20"),
+            // Other schedules do not make up for a skipped time.
             ("20 * * * *", "03-29T00:20", "03-29T01:20"),
         ] {
             let zone = caravel_api::cron::zone("Europe/Vienna").unwrap();

@@ -2,8 +2,6 @@
 //!
 //! Follows `pkg/controller/job/backoff_utils.go`. Upstream remembers past failures in memory. This
 //! module reads them from the pods that still exist, so a new leader computes the same delay.
-//!
-//! The module `member` has helpers for a single pod of a Job.
 
 use std::time::Duration;
 

@@ -7,9 +7,6 @@
 //!
 //! To *dismiss* a pod is to annotate the pod and remove its tracking finalizer before deleting it,
 //! so that the pod does not count as a failure. A Job dismisses the pods that it no longer needs.
-//!
-//! `Tally` holds the Job's numbers of successes and failures. An `Outline` is a copy of an object
-//! without its large fields.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -127,8 +124,8 @@ impl PodChanges {
     }
 }
 
-/// Decides the changes for a Job that has neither succeeded nor failed yet. If a back-off delays
-/// new pods, `plan` is set to reconcile the Job again when the back-off ends.
+/// Decides the changes for an unfinished Job. `tally` counts its pods' successes and failures. If a
+/// back-off delays new pods, `plan` is set to reconcile the Job again when the back-off ends.
 pub fn decide(state: &JobWithPods<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     let active_pods = active(&state.pods);
     let wanted = if state.is_suspended() {
@@ -192,9 +189,8 @@ fn wanted_count(state: &JobWithPods<'_>, tally: &Tally, active: usize) -> usize 
     usize::try_from(wanted).unwrap_or(0)
 }
 
-/// Chooses the pods to delete. It always chooses the pods whose work cannot count any more, because
-/// they were dismissed or another pod has their index. It then adds the least useful of the other
-/// pods, until it has `at_least` pods.
+/// Chooses at least `at_least` pods to delete, the least useful first. Useless pods are always
+/// chosen: those that are already dismissed, or whose completion index is invalid or duplicated.
 fn surplus(state: &JobWithPods<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
     // Sort into the order of deletion. The empty list turns off the ranking by pods per node:

@@ -1,8 +1,8 @@
-//! Computes a Job's total successes and failures. They are the sum of the counters in its status,
-//! the pods in `status.uncountedTerminatedPods`, and the pods that the status does not list yet.
+//! Computes a Job's total successes and failures. Each total is the sum of three parts:
 //!
-//! The last of these are called *unrecorded*. For example, `status.succeeded: 3`, one UID in
-//! `uncountedTerminatedPods.succeeded` and one unrecorded pod that has succeeded give 5 successes.
+//! - the counter in the status, such as `status.succeeded`;
+//! - the *uncounted* pods, which are listed in `status.uncountedTerminatedPods`;
+//! - the *unrecorded* pods, which have finished but are not in the status at all yet.
 //!
 //! In an indexed Job, the successes are the completed indexes instead, so that two pods with the
 //! same index count once.
@@ -108,7 +108,7 @@ fn unrecorded_failures<'a>(state: &'a JobWithPods<'a>) -> impl Iterator<Item = &
     all.filter(move |pod| state.is_unrecorded(pod) && state.has_failed(pod))
 }
 
-/// Adds a counter of the status, its list in `uncountedTerminatedPods`, and the unrecorded pods.
+/// Adds up the three parts of a total.
 fn total(counter: Option<i32>, uncounted_uids: Option<&[String]>, unrecorded: usize) -> i32 {
     let more = uncounted_uids.unwrap_or_default().len() + unrecorded;
     let more = i32::try_from(more).unwrap_or(i32::MAX);
@@ -122,6 +122,7 @@ fn fails_its_index(state: &JobWithPods<'_>, pod: &Pod, limit: i32) -> bool {
         Verdict::FailsIndex => true,
         Verdict::Ignored => false,
         _ => {
+            // The pod's annotations count the failures of its index's earlier pods.
             let (earlier_failures_not_ignored, _) = member::failures(pod);
             earlier_failures_not_ignored >= limit
         }

@@ -147,10 +147,8 @@ fn record_indexes(
     status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
 }
 
-/// Whether the pod's finalizer may be removed once the pod is listed. The finalizer stays while the
-/// pod runs. With `backoffLimitPerIndex`, it also stays on a failed pod until the replacement
-/// exists, because the replacement copies the failure counts from that pod's annotations. If the
-/// Job has a result or is being deleted, every pod may be released at once.
+/// Whether the pod's finalizer may be removed once the pod is listed. The pod must have succeeded
+/// or failed, unless the Job has a result or is being deleted.
 fn may_release(
     state: &JobWithPods<'_>,
     tally: &Tally,
@@ -160,7 +158,8 @@ fn may_release(
     if state.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
         return true;
     }
-    // `replaceable` has the last failed pod of each index that waits for a replacement.
+    // With `backoffLimitPerIndex`, the last failed pod of an index must stay until its replacement
+    // exists, because the replacement copies the failure counts from that pod's annotations.
     let last_failed = member::index(pod).and_then(|index| tally.replaceable.get(&index));
     let awaits_replacement = last_failed.is_some_and(|last| last.metadata.uid == pod.metadata.uid);
     state.has_failed(pod) && !awaits_replacement

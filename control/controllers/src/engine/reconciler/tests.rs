@@ -104,7 +104,8 @@ async fn a_blocked_reconcile_does_not_delay_the_keys_before_or_after_it() {
     STUCK.store(false, Ordering::Relaxed);
 }
 
-/// Blocks its thread before each write, as encoding does, until another task has run.
+/// Blocks its thread before each write, as slow encoding does, until another task has run. The
+/// write therefore fails if it blocks the runtime's only worker thread.
 struct BlockingExecutor(Arc<FakeExecutor>);
 
 #[async_trait::async_trait]
@@ -126,7 +127,8 @@ impl Executor for BlockingExecutor {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn other_tasks_run_while_an_object_with_a_long_string_is_written() {
-    // Both controllers remove the data of the ConfigMap `a/long`.
+    // Both controllers remove the data of the ConfigMap `a/long`. The first does so when it
+    // reconciles `a/long` itself, and the second when it reconciles `a/owner`.
     static BY_ITS_OWN_KEY: &[Controller] = &[Controller {
         reconcile: |cluster, key, _| {
             let mut object = ConfigMap::clone(&cluster.get::<ConfigMap>(key)?.unwrap());
@@ -149,7 +151,7 @@ async fn other_tasks_run_while_an_object_with_a_long_string_is_written() {
         },
         ..CONTROLLER
     }];
-    // The object is slow to encode, but not large, so it gets no turn.
+    // The object is slow to encode, but below the size at which the loop treats objects as large.
     let text = "x".repeat(200_000);
     let long = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "long", "namespace": "a"}, "data": {"text": text}});
     for controllers in [BY_ITS_OWN_KEY, BY_ANOTHER_KEY] {

@@ -35,11 +35,10 @@ async fn frequent_changes_wake_few_controllers() {
             "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q, namespace: a}}}}\n---\n{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: {generation}}}, status: {{phase: {phase}}}}}"
         )
     };
-    // The columns are the changed object, whether it was updated (otherwise it was created), and
-    // the controllers that are woken. The cluster also has the ReplicaSet `r`, the ready Node `up`
-    // and the unreachable Node `down`. An update of a pod with the generation 1 stands for a change
-    // of its status, and one with the generation 2 for a change of its spec.
+    // The columns are the changed object, how it changed, and the controllers that are woken. The
+    // cluster also has the ReplicaSet `r`, the ready Node `up` and the unreachable Node `down`.
     for (object, is_update, expected) in [
+        // With the generation 1, only the pod's status has changed. With 2, its spec has.
         (under_quota(1, "Running"), UPDATED, ""),
         (under_quota(1, "Running"), CREATED, "resourcequota"),
         (under_quota(2, "Running"), UPDATED, "resourcequota"),

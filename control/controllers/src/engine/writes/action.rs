@@ -1,11 +1,9 @@
-//! Actions and plans. An *action* is a write that a controller requests. A *plan* is the result of
-//! reconciling one key (the namespace and name of an object), and lists its actions in order. The
-//! *executor* applies them through the API server, and an action that fails is said to be
-//! *refused*.
+//! The result of a reconcile. A controller does not write to the API itself. It returns a [`Plan`],
+//! which lists the writes ([`Action`]s), and an executor sends them to the API server.
 //!
-//! Actions are values that can be printed and compared. As a precondition, they carry the revision
-//! or the UID of the object that the controller read. An action that is based on stale data is
-//! therefore refused, and the key is reconciled again.
+//! An action that fails is said to be *refused*. Actions carry the revision or the UID that the
+//! controller read, so one that is based on stale data is refused. The controller's *key* (the
+//! object's namespace and name) is then reconciled again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -142,8 +140,7 @@ pub(crate) enum Batching {
 #[derive(Clone)]
 pub struct Deferred {
     pub(crate) batching: Batching,
-    /// Whether the object is large. To bound memory, a plan must get one of a few permits before it
-    /// builds such an object.
+    /// Whether the object is large. To bound memory, only a few plans at a time build such objects.
     pub(crate) is_large: bool,
     /// Whether the object is slow to encode, so that its plan must run off the async workers.
     pub(crate) is_offloaded: bool,
@@ -412,12 +409,10 @@ impl Plan {
         }
     }
 
-    /// Adds the status update of the reconciled object. The update normally comes last, so that it
-    /// delays no other write.
+    /// Adds the status update of the reconciled object, normally last, so that it delays no write.
     ///
-    /// If the previous plan was refused (`after_refusal`), the status reports that error, and its
-    /// update comes first. At the end it would never be written, if the same action failed again
-    /// and stopped this plan too.
+    /// If the previous plan was refused (`after_refusal`), the update comes first instead. It
+    /// reports that error, and must be written even if the same action fails again.
     pub fn push_status(&mut self, status: Action, after_refusal: bool) {
         if after_refusal {
             self.actions.insert(0, Action::Isolated(vec![status]));

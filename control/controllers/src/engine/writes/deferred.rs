@@ -82,7 +82,7 @@ impl Action {
             .offloaded_if(is_slow)
     }
 
-    /// Marks a deferred action whose object is [large](Entry::is_large).
+    /// Marks a deferred action whose object is so [large](Entry::is_large) that it needs a permit.
     #[must_use]
     pub(crate) fn large_if(mut self, is_large: bool) -> Self {
         if let Action::Deferred(deferred) = &mut self {
@@ -99,7 +99,7 @@ impl Action {
         }
     }
 
-    /// Marks a deferred action whose object is [slow to encode](is_slow_to_encode).
+    /// Moves a deferred action that is [slow to encode](is_slow_to_encode) off the async workers.
     #[must_use]
     pub(crate) fn offloaded_if(mut self, is_slow: bool) -> Self {
         if let Action::Deferred(deferred) = &mut self {

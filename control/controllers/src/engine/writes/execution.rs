@@ -1,16 +1,12 @@
-//! Executes a plan, the list of actions (writes) that one reconcile returned, and records which
-//! actions the API server refused. A refusal stops the plan, unless the refused action is inside an
-//! *isolated group* of actions. Then only that group stops.
+//! Sends the writes that one reconcile returned (its *plan*), and records which ones the API server
+//! refused. A refusal normally stops the plan. Nothing is retried here, because a failure causes
+//! another reconcile.
 //!
-//! Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal (upstream's
-//! `slowStartBatch`), so that a quota refuses one pod and not five hundred. Deletes are sent
-//! concurrently, and so are updates of pods. A batch is also limited in bytes, and a *deferred*
-//! action builds its object only when its batch is sent. No action is retried here, because a
-//! failure causes another reconcile.
+//! Creates are sent in batches of 1, 2, 4, ... (upstream's `slowStartBatch`), so that a quota
+//! refuses one pod and not five hundred. Deletes and pod updates are sent concurrently.
 //!
-//! A *turn* is a permit to hold large objects in memory. There are few such permits, so a plan that
-//! holds one has a deadline. At the deadline, the plan stops and leaves its remaining work to the
-//! next reconcile.
+//! A plan with large objects needs a *turn*: one of a few permits that limit memory use. A turn has
+//! a deadline, at which the plan stops and leaves its remaining work to the next reconcile.
 
 use std::time::Duration;
 use std::vec;
@@ -70,8 +66,8 @@ impl Executed {
             Ok(None) => return true,
             Err(failure) => failure,
         };
-        // This is an update of a deleted object, and later actions may rely on that update. Where a
-        // missing object is harmless, `apply_one` has returned `Ok(None)` instead of the error.
+        // The object to update was deleted. (`apply_one` has already filtered out the harmless
+        // cases, such as a delete.)
         if attempt.verb != Verb::Create && error.is_not_found() {
             self.was_target_deleted = true;
         } else {
@@ -81,9 +77,9 @@ impl Executed {
         false
     }
 
-    /// Whether the plan must stop before `next` because its turn has expired. It stops only after
-    /// at least one write, so that it makes progress. It stops only before a deferred action or a
-    /// delete, because only these occur by the hundreds in a plan.
+    /// Whether the plan must stop before `next` because its turn has expired. A plan always makes
+    /// one write first, so that it makes progress. It stops only before the actions that occur by
+    /// the hundreds: deletes, and `Deferred` writes, whose object is built just before it is sent.
     fn must_yield(&self, next: &Action) -> bool {
         let has_written = self.revision > Revision(0);
         has_written
@@ -111,15 +107,15 @@ impl Execution<'_> {
         self.resume(executed, actions).await
     }
 
-    /// Executes a plan with large objects. Of the isolated groups at the plan's start, those
-    /// without a large object run immediately, so that one large pod does not delay the failover of
-    /// a node's other pods. The remaining actions wait for `turn`, a future that yields the permit
-    /// and the turn's deadline.
+    /// Executes a plan with large objects. `turn` waits for the permit, and yields it with its
+    /// deadline.
     pub async fn plan_in_turn<T>(
         &self,
         mut actions: Vec<Action>,
         turn: impl Future<Output = (T, Instant)>,
     ) -> Executed {
+        // One large pod must not delay the failover of a node's other pods. So the independent
+        // (`Isolated`) groups at the plan's start run at once, unless they have a large object.
         let isolated = actions
             .iter()
             .take_while(|action| matches!(action, Action::Isolated(_)))
@@ -136,9 +132,8 @@ impl Execution<'_> {
         self.resume(executed, actions).await
     }
 
-    /// Applies actions, and adds their results to `executed`. A refusal stops the plan unless it is
-    /// inside an isolated group. Each of these methods splits the actions further, and calls the
-    /// next one for each part:
+    /// Applies actions, and adds their results to `executed`. Each of these methods splits the
+    /// actions further, and calls the next one for each part:
     ///
     /// ```text
     /// resume             splits into isolated groups and the actions between them

@@ -3,9 +3,7 @@
 //! Follows `pkg/controller/endpoint/endpoints_controller.go`: terminating pods are removed at once, and at most 1000
 //! addresses are listed.
 //!
-//! Endpoints without a Service are deleted only if their Service has existed (`is_left_over`). A
-//! reconcile remembers that with a *timer*: a name that it puts in `plan.running_timers` appears in
-//! `context.last.timer_elapsed` of the key's next reconcile.
+//! Endpoints without a Service are deleted only if their Service has existed (`is_left_over`).
 
 use std::collections::BTreeMap;
 
@@ -42,12 +40,12 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
-/// The name of a timer that serves only as a flag: this leader has seen the Service exist. Each
-/// reconcile keeps the timer running until the Service's Endpoints are deleted.
-const SERVICE_DELETION: &str = "service deletion";
+/// A flag that says that this leader has seen the Service. It is kept as a timer: a name in
+/// `plan.running_timers` appears in `context.last.timer_elapsed` of the key's next reconcile.
+const SERVICE_SEEN: &str = "service deletion";
 
-/// Enqueues changed Endpoints only if this controller manages them. Endpoints that a user created
-/// before their Service are thus kept until a Service with that name has been created and deleted.
+/// Enqueues changed Endpoints only if this controller manages them. Otherwise it could delete
+/// Endpoints that a user has created ahead of their Service.
 fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.name();
     let manager = changed.meta().labels.get(MANAGED_BY);
@@ -71,11 +69,11 @@ fn reconcile(
         if let Some(old) = old.filter(|old| is_left_over(old, context)) {
             plan.push(Action::delete(&*old));
             // Keep the flag, so that a failed deletion is retried.
-            plan.running_timers.insert(SERVICE_DELETION.to_owned());
+            plan.running_timers.insert(SERVICE_SEEN.to_owned());
         }
         return Ok(plan);
     };
-    plan.running_timers.insert(SERVICE_DELETION.to_owned());
+    plan.running_timers.insert(SERVICE_SEEN.to_owned());
     let Some(selector) = backends::selector(&service) else {
         return Ok(plan);
     };
@@ -125,7 +123,7 @@ fn reconcile(
 fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
     let created = endpoints.metadata.creation_timestamp.as_ref();
     let predates_leader = created.is_none_or(|created| created.0 < context.leader_since);
-    (predates_leader || context.last.timer_elapsed.contains_key(SERVICE_DELETION))
+    (predates_leader || context.last.timer_elapsed.contains_key(SERVICE_SEEN))
         && annotation(&endpoints.metadata, LEADER).is_none()
 }
 

@@ -120,12 +120,11 @@ fn reconcile(
     Ok(Plan::of(actions))
 }
 
-/// Whether the Service owns the slice. A slice may lack the Service's UID among its owners, as
-/// after orphaning or a restore. Nothing would delete that slice together with the Service, so it
-/// is replaced. A terminating Service may be orphaning its slices on purpose, so they all count as
-/// its own.
+/// Whether the Service owns the slice. A slice that has lost its owner reference, as in a restore,
+/// must be replaced, because nothing would delete it with the Service.
 fn belongs_to(slice: &EndpointSlice, service: &Service) -> bool {
     let mut owners = slice.metadata.owner_references.iter().flatten();
+    // A terminating Service may be orphaning its slices on purpose, so they all count as owned.
     service.metadata.deletion_timestamp.is_some()
         || owners.any(|owner| owner.uid == service.metadata.uid())
 }
@@ -209,8 +208,7 @@ fn arrange(
         unused = others;
         // Steps 1 and 2.
         let (new_contents, rest) = fill_slices(&with_these_ports, endpoints);
-        // Step 3. `needs_empty_slice` is set only for a Service without endpoints. The first slice
-        // then stays as its empty slice, and clears the flag.
+        // Step 3. A Service without endpoints keeps the first of these slices as its empty slice.
         let mut needs_empty_slice = rest.is_empty() && new_contents.iter().all(Vec::is_empty);
         for (slice, contents) in with_these_ports.into_iter().zip(new_contents) {
             if needs_empty_slice {
@@ -226,7 +224,7 @@ fn arrange(
                 updates.push(update(slice, ports.clone(), contents));
             }
         }
-        // Step 4. The flag is still set only if no existing slice could serve as the empty one.
+        // Step 4. If the empty slice is still missing, an empty chunk requests it.
         let chunks: Vec<Vec<Endpoint>> = if needs_empty_slice {
             vec![Vec::new()]
         } else {

@@ -1,13 +1,11 @@
 //! Reads a Gateway's request for ACME certificates, and opens port 80 for HTTP-01 challenges if the
 //! Gateway has no listener there.
 //!
-//! A Gateway's Service of type LoadBalancer gets an address from a pool if there is one. Otherwise
-//! it uses the nodes' addresses, where only one Service can have port 80. The built-in Ingress
-//! proxy needs that port too. A Gateway's Service has the port either *exclusively*, or *shared*
-//! with the Ingresses. On a shared port, the Ingress proxy serves the Gateway as well.
+//! Without an address pool, all LoadBalancer Services use the nodes' addresses, so they compete for
+//! port 80 with each other and with the built-in Ingress proxy. A Gateway's Service has that port
+//! either *exclusively*, or *shared*: the Ingress proxy then serves the Gateway as well.
 //!
-//! There are two entry points. The Gateway's reconcile calls [`open_port`]. [`requesters`] lists
-//! the certificates to order, each with the proxy that its challenges reach (`challenge_proxy`).
+//! The Gateway's reconcile calls [`open_port`]. [`requesters`] lists the certificates to order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,9 +56,8 @@ fn ingress_proxy_has_port(cluster: &Cluster) -> bool {
     serves_an_ingress || cluster.view::<SharedPortClaims>().0.is_in_use()
 }
 
-/// Whether a Gateway's Service may share the nodes' port 80, but still has the port exclusively.
-/// Until the Service switches to sharing, all traffic to that port goes to the Gateway, so no
-/// challenge reaches the Ingress proxy.
+/// Whether a Gateway's Service has yet to switch the nodes' port 80 from exclusive to shared. Until
+/// then, all traffic to that port goes to the Gateway, so no challenge reaches the Ingress proxy.
 pub fn has_port_alone(cluster: &Cluster) -> bool {
     decoded::<Service, _>(cluster.lookup(&WITH_NODES_PORT_80, None, "")).any(|service| {
         shared_ports::may_share(&service)
@@ -115,8 +112,8 @@ fn is_port_taken(cluster: &Cluster, gateway: &Object<spec::Gateway>) -> bool {
 
 /// Returns the certificate requests of a namespace's Gateways.
 ///
-/// The Gateways are found through an index, whose keys `index_keys` computes. If a Gateway may have
-/// the annotation `caravel.io/acme`, its key is its namespace. Other Gateways have no key.
+/// `index_keys` must index each Gateway that may have the annotation `caravel.io/acme` under the
+/// Gateway's namespace.
 pub fn requesters(
     cluster: &Cluster,
     index_keys: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),

@@ -1,13 +1,12 @@
-//! Finds the Gateway or route that first named a host. That object determines which namespaces may
-//! order an ACME certificate for the host.
+//! Decides which Gateway or route owns a host, and so which namespaces may order an ACME
+//! certificate for that host.
 //!
-//! The controller writes one ConfigMap for each Gateway and route, which the nodes' proxies read. A
-//! *claim* is a hostname, with the revision at which that ConfigMap first listed it. The object's
-//! age cannot be used instead, because a tenant can add a host to an old object.
+//! A *claim* is a hostname that a Gateway or route names, with the revision at which it first did
+//! so. The object's age would not do, because a tenant can add a host to an old object. Claims are
+//! stored in the ConfigMap that the controller writes for each Gateway and route.
 //!
-//! A Gateway can share the nodes' ports 80 and 443 with the Ingresses. The claims on these *shared
-//! ports* are also kept in a second index, `SharedPortClaims`, and [`on_shared_ports`] finds the
-//! winner among them. [`first`] finds the earliest claim that is not decided in that way.
+//! A Gateway may serve on the same ports 80 and 443 as the Ingresses. [`on_shared_ports`] judges
+//! the claims on these *shared ports*, and [`first`] judges all other claims.
 
 use std::sync::Arc;
 
@@ -85,15 +84,14 @@ impl View for Claims {
     }
 }
 
-/// The revision of the first claim to a host, and the namespaces of the claiming object and of its
-/// Gateways.
+/// Returns the revision of the earliest claim to `host`, and the namespaces of the claiming object
+/// and of its Gateways.
 ///
-/// The earliest claim to the host itself or to a matching wildcard wins. For `www.shop.test`:
+/// A wildcard is a claim only if it could take other namespaces' traffic. For `www.shop.test`:
 ///
 /// ```text
 /// www.shop.test   counts
-/// *.shop.test     counts only if one of its Gateways may be on the nodes' addresses; on an
-///                 address of its own, a Gateway takes no traffic from other namespaces
+/// *.shop.test     counts, unless each of its Gateways has an address of its own
 /// *.test          never counts, because it covers a whole top-level domain
 /// ```
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
@@ -101,9 +99,9 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let shared_ports = cluster.view::<SharedPortClaims>();
     let counts = |claim: &Claim, gateways: &[ObjectName]| {
         let is_wildcard = claim.hostname != host;
-        // If all Gateways of a claim use shared ports, leave the claim to `on_shared_ports`. The
-        // exception is a claim to the exact host that `SharedPortClaims` lacks: `on_shared_ports`
-        // cannot see that claim, so it must count here.
+        // Skip a claim whose Gateways all use shared ports, because `on_shared_ports` judges it.
+        // That function sees only the claims in `shared_ports`, so keep an exact claim that is
+        // missing there.
         if (is_wildcard || is_claimed_on_shared_ports(&shared_ports, claim))
             && gateways
                 .iter()
@@ -111,7 +109,6 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
         {
             return false;
         }
-        // An exact claim counts. A wildcard counts only if it could take other namespaces' traffic.
         !is_wildcard
             || gateways
                 .iter()
@@ -129,7 +126,7 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
             .take_while(|(claim, _)| claim.hostname == hostname)
             .find(|(claim, gateways)| counts(claim, gateways))
     };
-    // `skip(1)` leaves out the top-level domain.
+    // Build the wildcards that match the host. `skip(1)` leaves out the top-level domain.
     let dots = host.rmatch_indices('.').skip(1);
     let wildcards = dots.map(|(dot, _)| format!("*{}", &host[dot..]));
     let (claim, gateways) = wildcards
@@ -152,8 +149,8 @@ fn uses_shared_ports(shared_ports: &SharedPortClaims, gateway: &ObjectName) -> b
     record.is_some_and(|record| !record.ports.is_empty())
 }
 
-/// Whether the Gateway's Service has no address yet, or has been granted ports on the nodes' own
-/// addresses.
+/// Whether the Gateway is, or may yet be, served on the nodes' addresses. It is false only if the
+/// Gateway's Service has an address, and has no ports on the nodes' addresses.
 fn may_use_node_addresses(cluster: &Cluster, gateway: &ObjectName) -> bool {
     let Ok(Some(service)) = cluster.get::<Service>(&service::name(gateway)) else {
         return true;
@@ -167,8 +164,8 @@ fn namespaces_of(gateways: &[ObjectName], source: &ObjectName) -> Vec<String> {
     objects.map(|object| object.namespace.clone()).collect()
 }
 
-/// The revision and the namespaces of the claim that wins the host on the shared ports. Returns
-/// `None` unless the winner is a Gateway or a route.
+/// Like [`first`], but for the Gateway or route that receives the requests for `host` on the shared
+/// ports. Returns `None` if an Ingress or nothing receives them.
 pub fn on_shared_ports(
     cluster: &Cluster,
     ingresses: &Table,
@@ -182,8 +179,8 @@ pub fn on_shared_ports(
     if !any_gateway_shares_ports {
         return None;
     }
-    // A Gateway or route without hostnames matches every host. Such a claim counts only if an
-    // Ingress has named this host and lost it to the claim.
+    // A Gateway or route without hostnames receives the requests for any host, but must not own
+    // them all. It owns only a host that it has won against an Ingress which names that host.
     if claim.is_hostless && ingresses.host_claim(host).is_none() {
         return None;
     }

@@ -88,10 +88,9 @@ fn update_status(
     };
     let accepted = [Condition::true_unless("Accepted", refusal.as_ref())];
     let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
-    // CRDs before Gateway API 1.4 prune `supportedFeatures`. If the missing field triggered a
-    // write, the status would be rewritten endlessly. The status is therefore written only if the
-    // conditions have changed, or if the stored features are present but outdated. `update_status`
-    // returns `None` if the given fields are already stored.
+    // A missing `supportedFeatures` must not trigger a write: CRDs before Gateway API 1.4 prune
+    // that field, so the writes would never stop. The conditions are therefore compared alone.
+    // `action` is `None` if they are already stored.
     let mut action = class.update_status(
         cluster,
         Kind::GatewayClass,

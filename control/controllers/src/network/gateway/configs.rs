@@ -29,8 +29,8 @@ const CLAIMS: &str = "claims";
 const MAX_HOSTNAMES: usize = 64;
 pub const MAX_HOSTNAME_LENGTH: usize = 253;
 /// The requeue interval of a Gateway or route that is not accepted, or whose host belongs to
-/// someone else. It must be polled, because no event enqueues it when budget becomes free in its
-/// namespace, or when an Ingress's wildcard no longer covers the host.
+/// someone else. No event signals that budget is free again, or that an Ingress's wildcard has
+/// released the host.
 pub const RETRY_SECONDS: i64 = 30;
 
 /// A parsed ConfigMap. `source` is the key of its Gateway or route, and `config` is `None` if it cannot be parsed.
@@ -43,7 +43,7 @@ pub struct StoredConfig {
 
 /// Identifies a budget, which limits the total cost of a namespace's configs.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Account {
+struct BudgetKey {
     namespace: String,
     /// A *closed* route is published in place of a route that is not accepted. It fails the
     /// requests for some of that route's paths, so that they do not reach a broader rule. Closed
@@ -53,8 +53,8 @@ struct Account {
 
 impl StoredConfig {
     /// The budget that this config is charged to.
-    fn account(&self) -> Account {
-        Account {
+    fn budget_key(&self) -> BudgetKey {
+        BudgetKey {
             namespace: self.source.namespace.clone(),
             is_for_closed_routes: self.config.as_ref().is_some_and(Config::is_closed),
         }
@@ -83,7 +83,7 @@ impl StoredConfig {
 #[derive(Clone, Default)]
 pub struct PublishedConfigs {
     /// The used part of each budget.
-    costs: OrdMap<Account, usize>,
+    costs: OrdMap<BudgetKey, usize>,
     /// The number of attached routes, by a Gateway's UID and the name of its listener.
     attached: OrdMap<(String, String), usize>,
     /// The number of routes, by a backend Service and the Gateway through which they reach it.
@@ -108,7 +108,7 @@ impl PublishedConfigs {
         };
         add_to_sum(
             &mut self.costs,
-            stored.account(),
+            stored.budget_key(),
             sign * stored.cost.cast_signed(),
         );
         match stored.config {
@@ -200,7 +200,7 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     let name = name_of(key);
     let entry = cluster
         .entry(&<ConfigMap as caravel_api::Kind>::resource_type().key(NAMESPACE, &name.name));
-    let account = Account {
+    let budget_key = BudgetKey {
         namespace: key.namespace.clone(),
         is_for_closed_routes: config.is_closed(),
     };
@@ -212,12 +212,12 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     let stored = entry.as_ref().and_then(StoredConfig::of);
     // The new config replaces the stored one, so the stored one's cost does not count as used.
     let replaced_cost = stored
-        .filter(|stored| stored.account() == account)
+        .filter(|stored| stored.budget_key() == budget_key)
         .map_or(0, |stored| stored.cost);
     let used = cluster
         .view::<PublishedConfigs>()
         .costs
-        .get(&account)
+        .get(&budget_key)
         .copied();
     let cost_of_others = used.unwrap_or(0).saturating_sub(replaced_cost);
     if budget::size(config, json_len) > MAX_JSON {
@@ -241,7 +241,7 @@ pub fn recorded_claims(stored: Option<&ConfigMap>) -> BTreeMap<String, u64> {
 
 /// Builds the JSON for the ConfigMap field [`CLAIMS`]. Hostnames that `stored` has keep their
 /// revisions.
-fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> String {
+fn claims_json(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> String {
     let hostnames: BTreeSet<&String> = match config {
         Config::Gateway(gateway) => {
             let listeners = gateway.ports.iter().flat_map(|port| &port.listeners);
@@ -259,9 +259,8 @@ fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> 
     serde_json::to_string(&BTreeMap::from_iter(claims)).unwrap_or_default()
 }
 
-/// Creates or updates the ConfigMap of an object, or deletes it if `config` is `None`. Gateways
-/// share the nodes' ports 80 and 443 with Ingresses, and the `Record` lists which of these ports
-/// and which hosts the object uses.
+/// Creates or updates the ConfigMap of an object, or deletes it if `config` is `None`. The `Record`
+/// lists the ports (80, 443) that the object shares with Ingresses, and its hosts on those ports.
 pub fn publish(
     cluster: &Cluster,
     key: &ObjectName,
@@ -287,7 +286,7 @@ pub fn publish(
             serde_json::to_string(config).unwrap_or_default(),
         ),
     ]);
-    let claims = record_claims(config, stored.as_deref(), cluster.revision());
+    let claims = claims_json(config, stored.as_deref(), cluster.revision());
     data.insert(CLAIMS.to_owned(), claims);
     let shared = serde_json::to_string(shared).unwrap_or_default();
     data.insert(shared_ports::KEY.to_owned(), shared);

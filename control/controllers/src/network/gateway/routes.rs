@@ -60,9 +60,8 @@ pub fn reconcile(
     let mut host_claims = sharing::of_route(cluster, &key, &resolved)?;
     let host_conflict = sharing::conflict(cluster, &host_claims);
 
-    // 3. Refuse the route if it exceeds its namespace's memory budget in the proxies, or is
-    // invalid. Validation compiles the route's regular expressions. The budget is checked first, so
-    // that a route cannot make the controller compile any amount of them.
+    // 3. Refuse the route if it exceeds its namespace's memory budget in the proxies, or does not
+    // compile. The budget comes first, so that it also limits the work of compiling.
     let config = Config::Route(resolved);
     let mut refusal = None;
     if is_attached {
@@ -146,12 +145,12 @@ fn compile_error(config: &Config) -> Option<Problem> {
     Some(problem("UnsupportedValue", error.to_string()))
 }
 
-/// Returns the *closed* form of a refused route, which is published in its place. It keeps only the
-/// rules that redirect or have no backend, and fails every request that they match. Such a rule may
-/// exist to block a path. Without it, a broader rule of another route would expose that path.
+/// Returns the stub that is published in place of a refused route: its *closed* form.
 ///
-/// A route without such rules has a closed form only if it `has_hosts`, so that it does not lose
-/// its hostnames to an Ingress.
+/// A rule that redirects or has no backend may exist to block a path such as `/admin`. If that rule
+/// vanished, another route for `/` would expose the path. So the stub fails the requests that such
+/// rules match. If the route `has_hosts`, even a stub without rules is published, so that no
+/// Ingress takes its hostnames.
 fn closed_form(refused: &Config, has_hosts: bool) -> Option<Config> {
     let Config::Route(route) = refused else {
         return None;

@@ -142,9 +142,9 @@ impl<'a> GatewayService<'a> {
         })
     }
 
-    /// The Service's port with this number, if the Service is still a LoadBalancer. A tenant could
-    /// otherwise change the type to ExternalName, for which node ports are not validated, and so
-    /// make the proxy listen on any port.
+    /// The Service's port with this number, or `None` if the Service is no longer a LoadBalancer.
+    /// The node ports of an ExternalName Service are not validated, so a tenant could use that type
+    /// to make the proxy listen on any port.
     fn port(&self, number: u16) -> Option<&ServicePort> {
         let spec = self.service.as_ref()?.spec.as_ref();
         let spec = spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
@@ -164,8 +164,7 @@ impl<'a> GatewayService<'a> {
         all.take(MAX_ADDRESSES).collect()
     }
 
-    /// Returns those of the ports 80 and 443 that the Service uses on the nodes' addresses, whether
-    /// or not it shares them.
+    /// Which of the ports 80 and 443 the Service has on the nodes' addresses, shared or not.
     pub fn held_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref();
         service.map(shared_ports::held).unwrap_or_default()

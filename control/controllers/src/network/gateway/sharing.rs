@@ -1,8 +1,8 @@
 //! Computes the hosts that a Gateway or route asks for on the nodes' ports 80 and 443, which are
 //! shared with Ingresses.
 //!
-//! A *claim* is one such hostname. Its *rank* is usually the store's revision at which the claim
-//! was made, and the claim with the lowest rank gets the whole host. `new_rank` has the exceptions.
+//! Each such hostname is a *claim*. The earliest claim gets the whole host. Claims are ordered by
+//! their *rank*, which is usually the store's revision when the claim was made (see `new_rank`).
 //!
 //! Each Gateway and route has a ConfigMap that the proxies read, and its claims are stored there as
 //! a `Record`. `SharedPortClaims` indexes all stored claims.
@@ -32,24 +32,23 @@ use crate::cluster::Cluster;
 use crate::network::ingress_routes::IngressRoutes;
 use crate::network::shared_ports::SharedPortClaims;
 
-/// The maximum number of claims of one object: 16 + 2 * 64. Upstream's CRDs allow a route 16
-/// hostnames. A route can also inherit the hostnames of 64 listeners from each of two Gateways, one
-/// on port 80 and one on port 443.
+/// The maximum number of claims of one object. A route may have 16 hostnames, and may inherit 64
+/// more from each of two Gateways (on ports 80 and 443).
 const MAX_HOSTNAMES: usize = 144;
 
-/// Computes a Gateway's claims and its shared ports. A listener with an exact hostname claims that
-/// hostname. A listener with a wildcard or no hostname claims nothing, and its routes claim their
-/// own hosts. The exception is a port that requires client certificates: every listener there
-/// claims its hostname, so that no Ingress serves those hosts without the check.
+/// Computes a Gateway's claims and its shared ports.
+///
+/// A listener claims its hostname only if that is exact. Otherwise its routes claim their own
+/// hosts. But on a port that requires client certificates, every listener claims its hostname, so
+/// that no Ingress can serve those hosts without the check.
 pub fn of_gateway(
     cluster: &Cluster,
     service: &GatewayService<'_>,
     gateway: &config::Gateway,
 ) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
-    // The Gateway's Service *holds* port 80 or 443 if it uses that port on the nodes, either alone
-    // or shared with Ingresses. Hosts are claimed on every held port. Only the shared ports are
-    // listed in `record.ports`.
+    // `held` has those of the nodes' ports 80 and 443 that the Gateway's Service uses. `shared` has
+    // the ones that it shares with Ingresses.
     let (held, shared) = (service.held_ports(), service.shared_ports());
     let mut record = Record::default();
     for port in &gateway.ports {
@@ -144,10 +143,9 @@ fn add_claim(
     }
 }
 
-/// The rank of a new claim. The claim never takes a host that is served by another namespace's
-/// Ingress. If its own namespace has an earlier claim for the same host, the new claim inherits
-/// that rank, so that a site can move from an Ingress to a route, or between routes, without losing
-/// the host.
+/// The rank of a new claim. If its namespace already has the host, the claim inherits the earlier
+/// rank, so that a site can move from an Ingress or a route to another route. The claim never takes
+/// a host that another namespace's Ingress serves.
 fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewayService<'_>) -> u64 {
     let records = cluster.view::<SharedPortClaims>();
     let ingress_routes = cluster.view::<IngressRoutes>();
@@ -160,8 +158,8 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewaySe
     let wildcard_suffix = name.strip_prefix('*');
     let ingress_claim = ingress_routes.0.host_claim(name);
     let own_rank = match (wildcard_suffix, ingress_claim) {
-        // Since before Caravel was upgraded, this Gateway has had the port to itself. It must not
-        // lose a host when the port becomes shared, so the claim gets the lowest rank, `FIRST`.
+        // The Gateway has had the port to itself since release 0.4.0. It must not lose a host when
+        // the port becomes shared, so the claim gets the best rank.
         _ if service.has_port_alone() && predates_records(cluster, key) => FIRST,
         // A wildcard must not reserve a top-level domain, as `*.com` would, or a domain that other
         // tenants use. `YIELDING` is a huge offset, which ranks the wildcard behind every Ingress

@@ -1,9 +1,8 @@
 //! The event handlers of the Gateway controller. Each handler returns the keys of the Gateways,
 //! routes and policies that a change affects. The caller enqueues (*wakes*) those keys.
 //!
-//! Each of those objects is indexed under one *term* for every object that it refers to, such as
-//! `Service/shop/web`. A *published config* is the ConfigMap in which the controller passes a
-//! resolved Gateway or route to the proxies.
+//! To find them, an index maps each referenced object to the objects that refer to it. The index's
+//! keys are called *terms*, such as `Service/shop/web`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -179,7 +178,7 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
         Kind::BackendTlsPolicy => {
             keys.extend(versions.flat_map(|entry| with_common_term(cluster, entry, "Service/")))
         }
-        // Other objects depend only on a route's published config, which `of_config_map` handles.
+        // Other objects depend only on the route's ConfigMap, which `of_config_map` handles.
         Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {}
     }
     keys
@@ -217,9 +216,8 @@ pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     search_keys(changed.cluster, Kind::Gateway, &term("Service", &service))
 }
 
-/// Wakes the objects that refer to the Service, if its type or ports have changed. A Gateway's own
-/// Service always wakes that Gateway. It also wakes the Gateway's routes if its use of the nodes'
-/// ports 80 and 443 has changed.
+/// Wakes the objects that refer to the Service, if its type or ports have changed. If a Gateway
+/// owns the Service, any change wakes that Gateway.
 pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut keys = referrers(changed.cluster, &term("Service", &changed.name()));
     let type_and_ports = |service: &Service| {
@@ -232,7 +230,7 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !keys.is_empty() && !fields_changed(changed, type_and_ports) {
         keys.clear();
     }
-    // `shared_ports::held` returns which of the nodes' ports 80 and 443 the Service has.
+    // Wake the owner's routes too if the Service has gained or lost the nodes' port 80 or 443.
     let gateways = of_owned(changed);
     if !gateways.is_empty() && fields_changed(changed, shared_ports::held) {
         for (_, gateway) in gateways.iter().filter_map(Kind::of_key) {
@@ -268,10 +266,8 @@ pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
-/// If the ConfigMap is a CA bundle, wakes the objects that use the bundle. If the ConfigMap is a
-/// published config, wakes the Gateway or route that it describes. For a route, also wakes the
-/// route's Gateways and the BackendTLSPolicies of the route's Services, because their statuses
-/// depend on the published config.
+/// Wakes the objects that depend on a ConfigMap. It may be a CA bundle, or the config in which the
+/// controller publishes a resolved Gateway or route to the proxies.
 pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, config_map_term) = (changed.cluster, term("ConfigMap", &changed.name()));
     let mut keys = referrers(cluster, &config_map_term);
@@ -279,13 +275,14 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     for policy in search(cluster, Kind::BackendTlsPolicy, &config_map_term) {
         keys.extend(with_common_term(cluster, &policy, "Service/"));
     }
-    // This loop runs only if the ConfigMap is a published config.
+    // For a published config, wake the Gateway or route that it describes.
     for stored in entries_before_and_after(changed)
         .into_iter()
         .flatten()
         .filter_map(StoredConfig::of)
     {
         keys.push(stored.source);
+        // The statuses of a route's Gateways and BackendTLSPolicies depend on its config too.
         let Some(Config::Route(route)) = stored.config else {
             continue;
         };

@@ -2,11 +2,10 @@
 //! addresses can serve only one Service, and stays with the Service that had it first. This module
 //! does no I/O.
 //!
-//! Nodes normally *translate* a Service's port to its endpoints with NAT (`Outcome::translated`).
-//!
-//! Ports 80 and 443 belong to the Ingress proxy while an Ingress exists, but one Gateway's Service
-//! can *share* each of them (`Outcome::shared`). Nodes do not translate a shared port, and the
-//! proxy serves both the Gateway and the Ingresses on it.
+//! A Service gets a port in one of two ways:
+//! - *translated*: nodes forward the port to the Service's endpoints with NAT. This is usual.
+//! - *shared*: the built-in Ingress proxy serves both a Gateway's Service and the Ingresses on the
+//!   port. This is only for ports 80 and 443, which belong to that proxy while an Ingress exists.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +22,7 @@ use crate::settings::LoadBalancer;
 
 /// The maximum number of nodes in one Service's status.
 const MAX_NODES: usize = 32;
-/// A port that becomes shared stays translated for this long, while the proxies learn of it.
+/// When a translated port becomes shared, its NAT stays this long, so that the proxies can prepare.
 const HANDOVER_SECONDS: i64 = 5;
 const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
 
@@ -50,20 +49,20 @@ pub(super) fn assign(
     // While any port is shared, the proxy keeps its ports even without an Ingress.
     let proxy_has_ports = has_ingress || !assigned.shared.is_empty();
     // The proxy of an earlier release cannot share ports, so every node must support it.
-    let can_share = proxy_has_ports && usable.iter().all(|node| node.shares_ports);
+    let proxy_accepts_gateways = proxy_has_ports && usable.iter().all(|node| node.shares_ports);
     let mut outcomes = Vec::new();
     for (request, kept) in requests.iter().zip(kept_by_request) {
-        // Only a Gateway's Service has `shareable` ports. It may share those that are still free.
-        let newly_shared = if can_share {
+        // The proxy offers a Gateway's Service its ports 80 and 443, if they are not shared yet.
+        let offered_by_proxy = if proxy_accepts_gateways {
             &request.shareable - &assigned.shared
         } else {
             BTreeSet::new()
         };
         let mut missing_ports = request.ports.iter().filter(|port| !kept.contains(port));
         let conflict = missing_ports.find_map(|port| {
-            // A Service cannot have a port of the proxy, except by sharing it.
+            // A port of the proxy is a conflict, unless the proxy offers it.
             let is_for_ingresses =
-                proxy_has_ports && INGRESS_PORTS.contains(port) && !newly_shared.contains(port);
+                proxy_has_ports && INGRESS_PORTS.contains(port) && !offered_by_proxy.contains(port);
             assigned.conflict(config, request, *port, is_for_ingresses)
         });
         let mut outcome = match conflict {
@@ -74,8 +73,8 @@ pub(super) fn assign(
         outcome.translated = kept.translated;
         outcome.shared = kept.shared;
         if !outcome.addresses.is_empty() {
-            assigned.shared.extend(newly_shared.iter().copied());
-            outcome.shared.extend(newly_shared);
+            assigned.shared.extend(offered_by_proxy.iter().copied());
+            outcome.shared.extend(offered_by_proxy);
             outcome.translated.extend(&request.ports - &outcome.shared);
         }
         assigned.add_translated(request, &outcome.translated);

@@ -1,9 +1,7 @@
 //! Gives each LoadBalancer Service its own address from the configured pools. A Service keeps the
 //! address that it already has. This module does no I/O.
 //!
-//! A `Request` is one Service with its IP families, its ports and the addresses that it asks for.
-//! An `Outcome` has the addresses that the Service gets. `balancer::addresses` returns those that
-//! the Service's status lists now, and `Mode::of` says whether they are from a pool or of nodes.
+//! A `Request` describes one Service, and an `Outcome` has the addresses that the Service gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,13 +13,12 @@ use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
 use crate::settings::LoadBalancer;
 
-/// Whether the Service gets its address from a pool. At least one pool must be of one of the
-/// Service's IP families, and the Service must request neither a node's address nor the address at
-/// which Ingresses are served.
+/// Whether the Service gets its address from a pool. That needs a pool of one of its IP families. A
+/// Service that requests a node's address, or the Ingresses' address, does not use a pool.
 pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Request) -> bool {
     let is_of_node = |address: &IpAddr| {
         let has_address = |node: &&NodeNetwork| node.public_addresses.contains(address);
-        // A pool address that the Service already has does not count, even if a node reports it.
+        // The Service's current pool address does not count, even if a node reports it.
         let is_held = Mode::of(&request.service) == Some(Mode::Pool)
             && balancer::addresses(&request.service).any(|held| held == *address);
         !is_held && nodes.iter().any(has_address)
@@ -70,12 +67,11 @@ pub(super) fn assign(
     for request in requests {
         outcomes.push(allocator.keep_existing(request));
     }
-    // The nodes' addresses and the `foreign` ones are reserved only after the Services have kept
-    // their addresses. Otherwise a node could take a Service's address away by reporting it as its
-    // own.
+    // Reserve these only after step 1. Otherwise a node could take a Service's address away by
+    // reporting it as its own.
     allocator.reserved.extend(of_nodes.chain(foreign));
-    // A Service that gives up an address still lists it until its status is written. Reserve such
-    // an address, or two Services could list it at the same time.
+    // An address that a Service gives up stays in its status until the next write. Reserve it, or
+    // two Services could list it at the same time.
     let listed = requests
         .iter()
         .flat_map(|request| balancer::addresses(&request.service));

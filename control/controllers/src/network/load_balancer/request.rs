@@ -38,26 +38,23 @@ pub(super) struct Request {
     pub requested: Result<Vec<IpAddr>, String>,
     /// With the traffic policy `Local`, the nodes that have a serving endpoint.
     pub endpoint_nodes: Option<BTreeSet<String>>,
-    /// The ports that a Gateway can share with the Ingresses.
+    /// Which of the Service's ports it may share with the Ingresses: 80, 443, both or none.
     pub shareable: BTreeSet<Port>,
-    /// Whether the Service has only shareable ports, and requests the pool address that the
-    /// Ingresses have.
+    /// Whether the Service requests the Ingresses' pool address, and may share all its ports there.
     pub is_at_ingress_address: bool,
 }
 
 /// The addresses and ports that a Service gets. A Service can get addresses and still have a
-/// problem.
+/// problem. It keeps its ports on the nodes even while no node can serve it.
 #[derive(Debug)]
 pub(super) struct Outcome {
     /// Whether the Service uses the nodes' addresses, or addresses from the pool.
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
-    /// The ports that the Service has exclusively on the nodes' addresses, where NAT rules
-    /// translate them to its endpoints. The Service keeps these ports even while no node can serve
-    /// it.
+    /// The ports that only this Service has on the nodes' addresses. NAT rules translate them to
+    /// its endpoints.
     pub translated: BTreeSet<Port>,
-    /// The ports on which the proxy serves the Service together with the Ingresses. The Service
-    /// keeps these ports too while no node can serve it.
+    /// The ports that the Service does share with the Ingresses.
     pub shared: BTreeSet<Port>,
     /// The reason and message of a warning.
     pub problem: Option<(&'static str, String)>,
@@ -83,8 +80,8 @@ impl Request {
         let ports = BTreeSet::from_iter(Port::of_service(&service));
         let ingress_ports: BTreeSet<Port> = INGRESS_PORTS.into();
         let mut shareable: BTreeSet<Port> = ports.intersection(&ingress_ports).copied().collect();
-        // Only a Service with the annotation for sharing may share. It must also have no source
-        // ranges, because a shared port would not enforce them.
+        // Only a Gateway's Service may share, and only if it has no `loadBalancerSourceRanges`,
+        // which a shared port would not enforce.
         if !shareable.is_empty() && !shared_ports::may_share(&service) {
             shareable.clear();
         }

@@ -82,9 +82,8 @@ pub(super) fn is_foreign(service: &Service) -> bool {
 
 /// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
 ///
-/// The annotation is ignored for a Service that is served on the nodes' own addresses. A tenant
-/// could otherwise forge the annotation. This controller would then stop checking the Service's
-/// ports, although the Service would keep the nodes' addresses.
+/// The annotation is ignored for a Service that is served on the nodes' own addresses. By forging
+/// it, a tenant could otherwise keep those addresses and escape the checks of its ports.
 pub(super) fn is_of_metallb(service: &Service) -> bool {
     let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
     metallb::has_assigned(service) && !is_on_nodes
@@ -99,8 +98,8 @@ pub(super) fn contested_until(
     has_metallb_crd: bool,
 ) -> Option<Timestamp> {
     let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
-    // The status is cleared, but the condition still has the outcome's addresses and ports.
-    // (`balancer::addresses` then reads the condition, and `translated` is the exclusive ports.)
+    // Check whether the status was only cleared, and nothing else has changed. The old addresses
+    // and ports are then read from the condition. `outcome.translated` holds the exclusive ports.
     let is_unchanged = balancer::ingress(service).is_empty()
         && balancer::addresses(service).eq(outcome.addresses.iter().copied())
         && balancer::exclusive_ports(service) == outcome.translated

@@ -37,9 +37,9 @@ fn service(name: &str, port: u16, extra_spec: Value) -> Value {
     service
 }
 
-/// Puts the address `in_status` into the Service's status, with a condition that says that this
-/// controller wrote `in_condition`. The two differ if another controller has replaced the address.
-/// `reason` says where the address came from: `NodeAddresses` or `PoolAddress`.
+/// Makes the Service hold an address. This controller's condition says that it assigned
+/// `in_condition`, and the status lists `in_status`. They differ if another controller has replaced
+/// the address. `reason` is the address's origin: `NodeAddresses` or `PoolAddress`.
 fn holding(mut service: Value, reason: &str, in_condition: &str, in_status: &str) -> Value {
     let ports = if reason == "NodeAddresses" {
         " Ports: TCP/80."
@@ -308,8 +308,8 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
         outcome(DISABLED, &[assigned_by_metallb(held(first), first)]).await,
         "a: metallb"
     );
-    // With MetalLB's CRD, addresses that were written a minute ago and then cleared are not
-    // restored yet, unless the Service must move to another address.
+    // With MetalLB's CRD, a minute is too early to restore a cleared address. But an address that
+    // has left the pool (the second row) is replaced at once.
     let a_minute_ago = [crd.clone(), cleared(first, "2026-01-01T00:00:00Z")];
     for (range, expected) in [
         ("192.0.2.10-192.0.2.11", ""),

@@ -11,10 +11,8 @@
 //!   300 s   the pod's timer reaches the longest toleration, and the pod is evicted
 //! ```
 //!
-//! Each reconcile returns a [`Plan`]. A timer runs, on the leader's monotonic clock, for as long as
-//! every plan lists the timer's name in `plan.running_timers`. The next reconcile reads the elapsed
-//! time from `context.last.timer_elapsed`. The start of the pod's timer is also stored as a pod
-//! condition (the *mark*), which a new leader reads once.
+//! The timers run on the leader's monotonic clock. So that a new leader can continue the pod's
+//! timer, the pod is *marked* with a condition that stores when that timer started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +44,7 @@ pub fn schedule_and_get_time_left(
     // Timers are named by UID, so that a new pod with the same name starts at zero.
     let uid = pod.metadata.uid();
     let (last, now) = (context.last, context.now);
-    // Keeps a timer running, and returns its elapsed time.
+    // Returns a timer's elapsed time. The timer runs for as long as each reconcile's plan lists it.
     let mut run_timer = |timer: &str| {
         let name = format!("{uid} {timer}");
         let elapsed = last.timer_elapsed.get(&name).copied().unwrap_or_default();
@@ -59,12 +57,11 @@ pub fn schedule_and_get_time_left(
     let left_by_taint_timers = left_per_taint.min().unwrap_or_default();
     let elapsed = run_timer("pod");
 
-    // `elapsed` covers only this leader's time. The time under earlier leaders is the mark's age at
-    // the first reconcile, and is remembered from then on. Reading the mark again would count this
-    // leader's time twice.
+    // The time under earlier leaders counts too. It is the condition's age at this leader's first
+    // reconcile. Remember that age, because a later age would include `elapsed` too.
     let inherited_name = format!("{uid} inherited");
     let inherited_seconds =
-        recall_seconds(context, &inherited_name).unwrap_or_else(|| marked_for(pod, now));
+        recall_seconds(context, &inherited_name).unwrap_or_else(|| condition_age(pod, now));
     remember_seconds(plan, inherited_name, inherited_seconds, now);
 
     // The longest toleration counts even after its taint has been replaced by another.
@@ -99,8 +96,8 @@ pub fn is_marked(pod: &Entry) -> bool {
     mentions::word(pod, CONDITION) && PodStatus::of(pod).has_condition(CONDITION)
 }
 
-/// Seconds since an earlier leader started the pod's timer.
-fn marked_for(pod: &Pod, now: Timestamp) -> u64 {
+/// The age of the pod's condition in seconds, or 0 if the pod is not marked.
+fn condition_age(pod: &Pod, now: Timestamp) -> u64 {
     let since = pods::condition(pod, CONDITION).and_then(|mark| mark.last_transition_time.as_ref());
     // Both times are rounded down to seconds, so their difference can be up to a second too large.
     // Subtract that second, so that no eviction is early.
@@ -196,8 +193,8 @@ mod tests {
     fn the_condition_that_a_release_stored_is_still_read() {
         let released = include_str!("../../../../../tests/upgrade/timers/pod.json");
         let pod = serde_json::from_str(released).unwrap();
-        // The stored mark is 21 s old, and `marked_for` subtracts a second.
-        assert_eq!(marked_for(&pod, crate::testing::now()), 20);
+        // The stored condition is 21 s old, and `condition_age` subtracts a second.
+        assert_eq!(condition_age(&pod, crate::testing::now()), 20);
     }
 
     #[tokio::test]
@@ -211,8 +208,8 @@ mod tests {
             "status pod a/p; delete pod a/p; ",
             "status pod a/p; again at 01:10Z; ",
         );
-        // The pod tolerates `a` and `b` for 30 s, so 10 s are left after 20 s. A mark from 00:39
-        // also counts as 20 s, because `marked_for` subtracts a second.
+        // The pod tolerates `a` and `b` for 30 s, so 10 s are left after 20 s. A condition from
+        // 00:39 also counts as 20 s, because `condition_age` subtracts a second.
         for (label, status, steps, expected) in [
             (
                 "the value changes",

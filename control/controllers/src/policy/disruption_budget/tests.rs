@@ -22,10 +22,8 @@ fn controlled_by(api_version: &str, kind: &str, uid: &str) -> Value {
     json!([{"apiVersion": api_version, "kind": kind, "name": uid, "uid": uid, "controller": true}])
 }
 
-/// Builds a pod from a word that names its controller: an object in `OWNERS`, a ReplicaSet that the
-/// function [`reconcile`] creates, or one of the special cases below. Any other word, such as `deleted`,
-/// names a ReplicaSet that does not exist. A `bare` pod has no controller. A trailing `?` makes the
-/// pod unready, and a `!` makes it terminating.
+/// Builds a pod from a word that names its controller, such as `db`. A `bare` pod has none. A
+/// trailing `?` makes the pod unready, and a `!` makes it terminating.
 fn pod(number: usize, word: &str) -> String {
     let owners = match word.trim_end_matches(['?', '!']) {
         "bare" => Value::Null,
@@ -35,6 +33,7 @@ fn pod(number: usize, word: &str) -> String {
         "old-group" => controlled_by("extensions/v1beta1", "ReplicaSet", "set"),
         "wrong-group" => controlled_by("example.com/v1", "ReplicaSet", "set"),
         "wrong-kind" => controlled_by("apps/v1", "ReplicaSet", "db"),
+        // Any other word names a ReplicaSet, which need not exist.
         set => controlled_by("apps/v1", "ReplicaSet", set),
     };
     let ready = if word.ends_with('?') { "False" } else { "True" };

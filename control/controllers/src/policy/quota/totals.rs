@@ -107,10 +107,8 @@ fn full_usage<K: Kind>(object: &K) -> ResourceList {
     usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
-/// Whether two revisions of a pod certainly have the same usage, judged by searching their JSON
-/// instead of decoding it. The usage is the same if both revisions have generation 1, which means
-/// that the pod was never resized, and if neither is terminating, has terminated, or has
-/// ResourceClaims.
+/// Whether two revisions of a pod certainly have the same usage, judged without decoding them. A
+/// pod that still has generation 1 was never resized.
 pub fn is_same_usage(old: &Entry, new: &Entry) -> bool {
     let is_plain = |pod: &Entry| {
         pod.meta.generation == 1

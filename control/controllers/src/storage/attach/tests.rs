@@ -82,9 +82,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let (rwo_pod, attached) = (|| pod("ReadWriteOnce"), || attachment("n1", ATTACHED));
     let needs_no_attach = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
-    // The Lease of `n1` with a revocation: an annotation that says that the node has lost its right
-    // to use `volume`. A `spec` with `holderIdentity` means that the node has since renewed the
-    // Lease, which ends the revocation. Any other `spec` leaves the revocation in force.
+    // The Lease of `n1`, with an annotation that revokes the node's right to use `volume`.
     let revoked = |volume: &str, spec: &str| {
         format!(
             r#"{{apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {{{spec}}}, metadata: {{name: n1, namespace: kube-node-lease,
@@ -106,9 +104,10 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         // No pod needs the volume. A Ready node keeps it for as long as it is in use.
         (0, vec![ready_node(Listed::Attached), attached()], "status delete"),
         (999, vec![ready_node(Listed::InUse), attached()], ""),
-        // A revocation frees only the volumes that it names, and only until the Lease is renewed.
+        // A revocation frees `v` even while it is in use, but only if the revocation names `v`.
         (0, vec![ready_node(Listed::InUse), attached(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
         (0, vec![ready_node(Listed::InUse), attached(), revoked("w", "leaseDurationSeconds: 40")], ""),
+        // A holder shows that the node has since renewed its Lease, which ends the revocation.
         (0, vec![ready_node(Listed::InUse), attached(), revoked("v", "holderIdentity: n1")], ""),
         // An unreachable node loses the volume after 360 s unless a pod needs it, and at once if
         // the node is out of service. Each reconcile that checks the 360 s timer also requeues,

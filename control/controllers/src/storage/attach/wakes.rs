@@ -1,7 +1,5 @@
 //! The event handlers (*wakes*) of the attach controller. Each returns the nodes to reconcile
 //! because a change can affect their VolumeAttachments.
-//!
-//! `super::source` returns a volume's CSI source, if any.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
@@ -29,6 +27,7 @@ pub(super) const ALL: &[Wake] = &[
     on::<CSIDriver>(of_driver),
 ];
 
+/// Indexes volumes by their driver. `super::source` returns a volume's CSI source, if any.
 static VOLUMES_BY_DRIVER: Index<PersistentVolume> =
     Index::new(|volume| Vec::from_iter(super::source(volume).map(|csi| csi.driver.clone())));
 

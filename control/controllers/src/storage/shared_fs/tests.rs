@@ -41,7 +41,7 @@ async fn planned_actions(
         refused,
         ..Outcomes::default()
     };
-    // Run one reconcile at the time 0, and print its plan with one action on each line.
+    // Run one reconcile, and print its plan with one action on each line.
     let plan = decide_deferred(
         0,
         &last,
@@ -94,8 +94,7 @@ async fn a_volume_is_created_after_its_directory() {
         // The node must be in the class's topology, and `n0` is not ready.
         Case { class: &on_rack_n2, expected: "n2 create event", ..Case::default() },
         Case { class: &on_rack_n0, expected: "event", ..Case::default() },
-        // The driver refuses each of these settings, so there is only an Event. With the first, a
-        // second node would have to be admitted, and nothing would stop that node from writing.
+        // The driver supports none of these settings, so there is only an Event.
         Case { claim: "accessModes: [ReadWriteOnce, ReadOnlyMany]", expected: "event", ..Case::default() },
         Case { parameter: "resturl: x", expected: "event", ..Case::default() },
         Case { claim: "volumeMode: Block", expected: "event", ..Case::default() },

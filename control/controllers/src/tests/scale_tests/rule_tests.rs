@@ -63,7 +63,7 @@ const ONLY_EVENTS: [&str; 1] = [crate::network::ingress_problems::CONTROLLER.nam
 
 const LIFECYCLE: &str = include_str!("lifecycle.yaml");
 const DAY: i64 = 86_400;
-/// The delay in seconds with which `Reconcile::plan` repeats a reconcile at the same time.
+/// Makes `Reconcile::plan` repeat a reconcile without advancing the clock.
 const NO_DELAY: i64 = 0;
 /// Marks the list entries that belong to another party than the controllers.
 const FOREIGN: &str = "example.com/foreign";
@@ -249,8 +249,8 @@ fn summary(attempt: &Attempt) -> String {
     format!("{:?} {}", attempt.verb, kind.unwrap_or("objects"))
 }
 
-/// Takes a reconcile that plans no writes now, and repeats it one second before its timer, or after
-/// a day if it sets no timer. Returns the writes that it plans then, each of which is a violation.
+/// Finds the writes that time alone causes, but for which no timer is set. It repeats an idle
+/// reconcile one second before its timer, or after a day if it has none, and returns its writes.
 fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     let Some(first) = reconcile.plan(NO_DELAY, &Outcomes::default()) else {
         return Vec::new();
@@ -275,9 +275,8 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the state that a reconcile inherits from `plan` if it runs `delay` later. A controller
-/// that waits for a condition lists it in `running_timers`, and is now told that it has waited for
-/// `delay`. The plan's back-off counters are passed on unchanged.
+/// Returns the state that the next reconcile gets if it runs `delay` after `plan`: each of the
+/// plan's `running_timers` has run for `delay`, and its back-off counters are unchanged.
 fn outcomes_after(plan: Plan, delay: Duration) -> Outcomes {
     let conditions = plan.running_timers.into_iter();
     Outcomes {

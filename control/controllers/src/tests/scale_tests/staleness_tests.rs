@@ -89,9 +89,8 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     if removals(reconcile, reconcile.cluster).is_empty() {
         return Vec::new();
     }
-    // First make all statuses stale at once. That alone could hide a bug: a controller may stop at
-    // the first stale status, and so never reach a status that it would use without a check. So
-    // also make each object that the reconciled object owns the only stale one, in turn.
+    // First make all statuses stale, and then only that of each owned object in turn. A controller
+    // may stop at the first stale status, which would hide a missing check of a later one.
     let all_objects = None;
     let mut objects_to_make_stale = vec![all_objects];
     for entry in reconcile.snapshot.list(&KeyRange::all()) {
@@ -218,9 +217,8 @@ async fn rollouts_keep_minimum_availability_in_any_reconcile_order() {
             {
                 start_pod(&harness, pod).await;
             }
-            // One step applies one reconcile's writes. Those writes never make a pod ready, so the
-            // number of ready pods is lowest after the last write. It is therefore enough to check
-            // the number once for each step.
+            // One check after each step is enough, because the step's writes never make a pod
+            // ready.
             harness.step(random).await;
             let pods = pods(&harness);
             for workload in &workloads {

@@ -35,8 +35,7 @@ use crate::{
 /// an object that a test has damaged may keep a controller busy for ever.
 const MAX_ROUNDS: usize = 25;
 
-/// A change that wakes no key does not count as missed if a timer requeues the key within this many
-/// seconds.
+/// A key counts as requeued soon if its timer fires within this many seconds.
 const SOON_SECONDS: i64 = 60;
 
 /// One key of one controller.
@@ -107,9 +106,8 @@ impl Reconcile<'_> {
     pub fn plan(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
         let mut last = last.clone();
         if self.elapsed > 0 {
-            // A controller that waits for a condition lists a timer in its plan, and later reads
-            // how long that timer has run. Plan once to learn the names of the timers, and then
-            // report each as having run since the start of the test.
+            // Pretend that everything the controller waits for has held since the test began. A
+            // first plan reveals the names of the timers that measure those waits.
             for condition in self
                 .plan_at(self.elapsed, &Outcomes::default())?
                 .running_timers
@@ -271,9 +269,8 @@ impl Harness {
         }
     }
 
-    /// Finds missed changes. It reconciles each key that no wake, timer or retry would requeue, and
-    /// returns the plans that have writes, each with its controller's name. The keys of those plans
-    /// are then woken.
+    /// Finds changes that a controller has missed: keys that still need a write, although nothing
+    /// would reconcile them again. Returns their controllers' names and plans, and wakes the keys.
     pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
         let cluster = Cluster::from(self.store.snapshot());
         let mut plans = Vec::new();

@@ -3,9 +3,7 @@
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
 //!
-//! A pod is *new* if it has the current template, and otherwise *old*. A DaemonSet *surges* if its
-//! `maxSurge` is positive. A node's `fitness` says whether the node should get a pod
-//! (`should_run`), and whether an existing pod may stay on it (`should_continue_running`).
+//! A pod is *new* if it has the current template, and otherwise *old*.
 
 use super::rollout::surges;
 use super::{DaemonSetWithPods, NodePods, PodChanges, event};
@@ -25,9 +23,9 @@ pub fn decide<'a>(state: &DaemonSetWithPods<'a>, plan: &mut Plan) -> PodChanges<
                 running,
                 is_backing_off,
             } = delete_terminated(state, node, &mut changes, plan);
-            // With `maxSurge`, a terminated pod is replaced without waiting for its deletion, but
-            // not during the back-off. Upstream also creates pods during the back-off, so failed
-            // pods pile up there and take hours to delete.
+            // With a positive `maxSurge`, a terminated pod is replaced before it is deleted. Unlike
+            // upstream, this waits for the back-off, because failed pods would otherwise pile up
+            // and take hours to delete.
             if surges(state.set) && running.is_empty() && node.fitness.should_run && !is_backing_off
             {
                 changes.create.push(node.name.clone());

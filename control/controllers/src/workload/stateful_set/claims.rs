@@ -253,7 +253,6 @@ pub fn apply_retention_policy(
     let set_and_pod = [ClaimOwner::set(state), ClaimOwner::pod(state, ordinal)];
     let policy = retention_policy(state);
     let always_retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
-    // An owner reference matches the set or the pod by name, by UID, or not at all.
     let has_our_name =
         |owner: &OwnerReference| set_and_pod.iter().any(|ours| ours.is_named_by(owner));
     let has_our_uid = |owner: &OwnerReference| {
@@ -285,9 +284,8 @@ pub fn apply_retention_policy(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
             plan.push(warning(state, "ConflictingController", message));
-            // The code below removes the references to the current set and pod. If the claim's only
-            // other owner is a deleted set or pod, no live owner would remain, and the garbage
-            // collector would delete the claim. So a claim with such an owner is left unchanged.
+            // Leave a claim with a stale owner unchanged. Without its references to our set and
+            // pod, it might have no live owner left, and the garbage collector would delete it.
             if owners.iter().any(is_stale_owner) {
                 continue;
             }
@@ -303,7 +301,6 @@ pub fn apply_retention_policy(
         let is_unchanged = new_owners.len() == owners.len()
             && new_owners.iter().all(|owner| owners.contains(owner));
         let key = PersistentVolumeClaim::resource_type().key(found.metadata.namespace(), &name);
-        // An update needs the claim's raw entry in the store.
         if !is_unchanged && let Some(entry) = state.cluster.entry(&key) {
             plan.push(Action::update_stored(
                 entry,

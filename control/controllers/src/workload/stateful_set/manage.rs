@@ -112,15 +112,10 @@ fn condemned(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, U
     for (ordinal, _) in condemned.clone() {
         claims::apply_retention_policy(state, *ordinal, plan)?;
     }
-    // With `OrderedReady`, all pods in range are healthy by now. An unavailable condemned pod is
-    // normally not deleted until it recovers. There are two exceptions:
-    //
-    // - A terminated pod is deleted, because it never recovers.
-    // - Of the other unhealthy pods, the one with the lowest ordinal is deleted, because the
-    //   scale-down could otherwise wait for ever.
-    //
-    // For example, in a scale-down from 3 to 1, an unready pod 2 is deleted only if pod 1 is
-    // healthy or has terminated.
+    // With `OrderedReady`, the scale-down waits for an unavailable condemned pod to recover. So
+    // that it cannot wait for ever, it does not wait for a terminated pod, nor for the unhealthy
+    // pod with the lowest ordinal. For example, in a scale-down from 3 to 1, an unready pod 2 is
+    // deleted if pod 1 is healthy, but is waited for if pod 1 is unready too.
     let mut unhealthy = condemned
         .clone()
         .filter(|(_, pod)| !state.is_healthy(pod) && !pods::is_terminal(pod));
@@ -156,8 +151,8 @@ fn create(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Action {
     let revision = member::revision_for(state, ordinal).clone();
     let is_large = revision.is_large();
     let is_slow = revision.is_slow_to_encode();
-    // To save memory, the pod is built only when its write is sent. Only a few large objects are
-    // built at a time, so a large template is marked as such.
+    // To save memory, the pod is built only when its write is sent. `large_if` limits how many
+    // large pods are built at once, and `offloaded_if` moves slow work off the async workers.
     Action::create_later(move || {
         let pod = member::pod(&set, &revision.whole(), ordinal);
         let write_events = write_events(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));

@@ -54,12 +54,10 @@ pub fn revision_for<'a>(
             ordinal < state.ordinal_range().start + i64::from(rolling.partition.unwrap_or(0))
         }
         // Without a partition, a pod keeps the current revision until the rollout reaches it. The
-        // rollout proceeds from the highest ordinal downwards, so its position is
-        // `highest_current`, the highest ordinal whose pod has the current revision. The strategy
-        // `OnDelete` has no rolling update, and always uses the newest template.
+        // rollout counts down: if `web-3` is the highest pod with the current revision, `web-1` is
+        // recreated with that revision too. The strategy `OnDelete` always uses the newest one.
         //
-        // Upstream derives the position from `status.currentReplicas` instead. In Caravel, that
-        // field may still count a pod that was just deleted.
+        // Upstream uses `status.currentReplicas`, which in Caravel may still count a deleted pod.
         None => {
             let is_not_reached = state
                 .highest_current

@@ -17,8 +17,8 @@ use super::{StatefulSetWithPods, has_revision, is_terminating};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// A pod's Ready condition is first set to false when the pod starts. If an unready pod's condition
-/// last changed at most this many seconds after the start, the pod has thus never been ready.
+/// An unready pod counts as never ready if its Ready condition last changed at most this many
+/// seconds after the pod's start. That change only initialised the condition to false.
 const START_SECONDS: i64 = 2;
 
 /// Whether `pod` should be deleted, so that it is recreated from the newest template. `pod` is the
@@ -47,14 +47,12 @@ pub fn is_stuck(state: &StatefulSetWithPods<'_>, ordinal: i64, pod: &Pod) -> boo
         .map(|(_, pod)| pod);
     let is_updated = |pod: &Pod| has_revision(pod, &state.update);
     if has_revision(pod, &state.current) {
-        // The pod's template has worked before, or is the set's first template, so the pod may be
-        // only briefly unready. The pod is replaced only if it cannot start and is the next pod
-        // that the rollout would update.
+        // The pod has the template from before the rollout, so it may be only briefly unready.
+        // Replace it only if it cannot start, and the rollout would update it next anyway.
         cannot_start(pod) && higher.all(|pod| is_updated(pod) && state.is_healthy(pod))
     } else {
-        // The pod is from an abandoned rollout. It is replaced unless the newest template is
-        // failing in another pod. A rollback returns to a template that has worked, so during a
-        // rollback the pod is always replaced.
+        // The pod is from an abandoned rollout. Replace it if the newest template can be trusted:
+        // either the set was rolled back to that template, or all higher pods with it are healthy.
         is_rollback(state) || higher.all(|pod| !is_updated(pod) || state.is_healthy(pod))
     }
 }

@@ -46,9 +46,8 @@ pub fn decide(state: &StatefulSetWithPods<'_>, plan: &mut Plan) {
     let (healthy, broken): (Vec<&Outline<Pod>>, Vec<&Outline<Pod>>) = old
         .map(|(_, pod)| pod)
         .partition(|pod| state.is_healthy(pod));
-    // `replaceable` selects the broken pods that are replaced regardless of `maxUnavailable`. There
-    // are broken pods only with the policy `Parallel`, because with `OrderedReady` this function is
-    // called only when all pods are healthy.
+    // Some broken pods are replaced regardless of `maxUnavailable`. This concerns only the policy
+    // `Parallel`: with `OrderedReady`, this function runs only when all pods are healthy.
     let broken = recovery::replaceable(state, broken);
     let within_limit = healthy
         .into_iter()

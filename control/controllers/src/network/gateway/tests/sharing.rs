@@ -132,12 +132,13 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
         // A route keeps its claim while it is invalid, but a route that was never valid has none.
         (&[shared, Route(HOST), other, BreakRoute, Route(HOST)], "gateway event"),
         (&[shared, BreakRoute, other], "ingress"),
-        // A wildcard route claims its whole domain, and so beats a later Ingress. It does not if
-        // another namespace's Ingress already had a host in that domain. Nor does it claim a
-        // top-level domain such as `*.test`, unless release 0.4.0 already served that route.
+        // A wildcard that release 0.4.0 already served keeps its hosts, however wide it is.
         (&[Route("*.test"), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
+        // A wildcard route claims its whole domain, and so beats a later Ingress.
         (&[shared, wildcard, other], "gateway event"),
+        // It does not if another namespace already had a host in that domain.
         (&[shared, Ingress("third", "a.b.shop.test"), wildcard, other, Delete("third")], "ingress"),
+        // Nor can it claim a top-level domain.
         (&[shared, Route("*.test"), other], "ingress"),
     ];
     for (row, (steps, expected)) in cases.into_iter().enumerate() {
