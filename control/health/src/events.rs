@@ -1,7 +1,5 @@
-//! Looks up Events through a datastore index: the Events about one object, and the warnings that
-//! keep repeating. An Event is indexed under the UID of its object, and also under [`REPEATED`] if
-//! it is a repeating warning. A `Scan` is the view of the cluster's objects from which a health
-//! report is built.
+//! Finds Events for a health report: those about one object, and the warnings that keep repeating.
+//! Both lookups use a datastore index. A `Scan` is the report's view of the cluster's objects.
 
 use crate::scan::{CONTROLLER_GRACE_SECONDS, Index, Scan};
 use caravel_store::Entry;
@@ -11,6 +9,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 const INDEX: Index = ("health", index_keys);
+/// The index key of all repeating warnings. The other keys are `uid=` and an object's UID.
 const REPEATED: &str = "repeated";
 /// An Event whose object has a longer UID is not indexed under that UID.
 const MAX_UID_BYTES: usize = 64;
@@ -85,8 +84,8 @@ impl Event {
         }
     }
 
-    /// The seconds without a repetition after which the warning counts as resolved: twice its mean interval, within
-    /// limits.
+    /// How long a warning must stop repeating to count as resolved: twice its mean interval. The
+    /// wait is at least a minute, or longer if the spam filter may be hiding repetitions.
     pub fn seconds_until_resolved(&self) -> i64 {
         let shortest = if self.count() >= SPAM_FILTER_BURST {
             FILTERED_INTERVAL_SECONDS

@@ -247,9 +247,8 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
             "x".repeat(bytes)
         ))
     };
-    // `many` has 600 failed pods, but a cluster-wide report has at most 50 findings per namespace,
-    // and any report at most 500. `large` has 33 MiB of pods, which exceeds the 32 MiB that are
-    // scanned per namespace.
+    // The namespace `many` has 600 failed pods. The namespace `large` has 33 MiB of pods, of which
+    // only 32 MiB are scanned.
     let many = (0..600).map(|index| failed(format!("many/p{index}"), 1000));
     let (_, large) = failed("large/p".to_owned(), 1 << 20);
     let large = (0..33).map(|index| {
@@ -260,8 +259,8 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
     });
     let snapshot = Snapshot::detached(many.chain(large).chain([failed("quiet/p".to_owned(), 1)]));
     let all = report(&snapshot, None, "", &[]);
-    // `many` has 50 findings, and its other 550 are omitted. `quiet` has one. The pods of `large`
-    // are copies with the same name, and so share one finding.
+    // A cluster-wide report has at most 50 findings per namespace, so 550 of `many` are omitted.
+    // `quiet` has one finding. So has `large`, because its pods are copies with the same name.
     assert_eq!((all.findings.len(), all.omitted), (52, 550));
     assert_eq!(all.findings[51].about.namespace, "quiet");
     // The pods' messages of 1000 bytes and more have been shortened.
@@ -270,7 +269,7 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
         Vec::from_iter(all.incomplete),
         ["namespace large has too many objects"]
     );
-    // A report of that namespace alone has 500 of its 600 findings.
+    // A report of `many` alone is limited to 500 findings.
     assert_eq!(report(&snapshot, Some("many"), "", &[]).omitted, 100);
 }
 

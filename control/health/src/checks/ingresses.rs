@@ -2,8 +2,8 @@
 //! Ingress controller's own functions on the current objects, instead of reading Events, so a
 //! finding lasts exactly as long as its cause.
 //!
-//! A host conflict depends on objects that the requesting user may not be allowed to see. The
-//! finding therefore uses the message of the Ingress's Event, which names none of those objects.
+//! A finding must not reveal objects that the user may not see, such as the other side of a host
+//! conflict. It therefore reuses the message of the Ingress's Event, which names none.
 //!
 //! A `Scan` is one run of the health checks. It has a limited budget of work, and reads only the
 //! resources that the user may list. A `Problem` is a reason and a message.
@@ -23,9 +23,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const INGRESSES: &str = "ingresses.networking.k8s.io";
-/// The reasons of the problems that make requests fail or reach another backend. With any other
-/// reason, the rest of the Ingress works. `IngressClosed` means that the proxy rejects the
-/// Ingress's requests, because the proxy cannot serve them as configured.
+/// The reasons of the problems that make requests fail or reach another backend. `IngressClosed`
+/// means that the proxy rejects the Ingress's requests, since it cannot serve them as configured.
 const REFUSALS: [&str; 3] = ["IngressClosed", "HostConflict", "BudgetExceeded"];
 /// Prefixes of the annotations that request a certificate. The Secret for such a certificate
 /// appears only after a while.
@@ -44,11 +43,10 @@ struct ServiceSpec {
     r#type: String,
 }
 
-/// Reports the Ingresses whose requests fail. Each `of_*` function returns the problem of one
-/// aspect, if it has one, and the first problem is reported.
+/// Reports the first problem of each Ingress whose requests fail.
 pub(crate) fn check_refused(scan: &Scan<'_>) {
     let mut external_name_cache = BTreeMap::new();
-    for (entry, rules) in built_in(scan) {
+    for (entry, rules) in built_in_ingresses(scan) {
         let mut rule_problems = problems::of_rules(&scan.cluster, &rules).into_iter();
         let problem = rule_problems
             .find(|(reason, _)| REFUSALS.contains(reason))
@@ -57,8 +55,8 @@ pub(crate) fn check_refused(scan: &Scan<'_>) {
                 scan.listable_kind("services")
                     .and_then(|_| problems::of_ports(&scan.cluster))
             })
-            .or_else(|| of_basic_auth(scan, &rules))
-            .or_else(|| of_external_names(scan, &rules, &mut external_name_cache));
+            .or_else(|| basic_auth_problem(scan, &rules))
+            .or_else(|| external_name_problem(scan, &rules, &mut external_name_cache));
         if let Some((reason, cause)) = problem
             && has_lasted(scan, entry, reason)
         {
@@ -75,7 +73,7 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
     }
     // The problems of the Ingresses that exceed the limits on Secrets, by Ingress.
     let mut beyond_limits = BTreeMap::from_iter(problems::beyond_secret_limits(&scan.cluster));
-    for (entry, rules) in built_in(scan) {
+    for (entry, rules) in built_in_ingresses(scan) {
         let about = scan.reference(entry);
         // An earlier check, such as `check_refused`, has already reported this Ingress.
         if scan.is_reported(&about) {
@@ -83,7 +81,7 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
         }
         let problem = beyond_limits
             .remove(&rules.name)
-            .or_else(|| of_certificates(scan, entry, &rules))
+            .or_else(|| certificate_problem(scan, entry, &rules))
             .or_else(|| problems::of_rules(&scan.cluster, &rules).into_iter().next());
         if let Some((reason, cause)) = problem
             && has_lasted(scan, entry, reason)
@@ -112,7 +110,7 @@ fn check_class_annotations(scan: &Scan<'_>) {
 }
 
 /// The Ingresses of the built-in class, each with its compiled rules.
-fn built_in<'a>(scan: &Scan<'a>) -> Vec<(&'a Arc<Entry>, Arc<Rules>)> {
+fn built_in_ingresses<'a>(scan: &Scan<'a>) -> Vec<(&'a Arc<Entry>, Arc<Rules>)> {
     if !scan.request.built_ins.ingress {
         return Vec::new();
     }
@@ -140,7 +138,7 @@ fn has_lasted<'a>(scan: &Scan<'a>, entry: &'a Entry, reason: &str) -> bool {
 }
 
 /// The problem, if any, of the Secret that lists the users for basic authentication.
-fn of_basic_auth(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
+fn basic_auth_problem(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
     if scan.is_exhausted() {
         return None;
     }
@@ -151,7 +149,7 @@ fn of_basic_auth(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
 
 /// The problem, if any, of a backend that is an ExternalName Service. `external` caches which
 /// Services have that type.
-fn of_external_names(
+fn external_name_problem(
     scan: &Scan<'_>,
     rules: &Rules,
     external: &mut BTreeMap<ObjectName, bool>,
@@ -173,7 +171,7 @@ fn of_external_names(
     Some(("BackendNotFound", message))
 }
 
-fn of_certificates<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Option<Problem> {
+fn certificate_problem<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Option<Problem> {
     scan.listable_kind("secrets")?;
     rules.secrets.iter().find_map(|name| {
         let secret = scan.get("secrets", &name.namespace, &name.name);

@@ -66,8 +66,8 @@ struct Failures {
     latest: Finding,
 }
 
-/// Reports in this order. The scan keeps only the first finding about an object, so a CronJob's
-/// failed Job takes precedence over one that is still retrying.
+/// Reports the following, in this order. The order matters, because the scan keeps only the first
+/// finding about each object.
 ///
 /// 1. Unfinished Jobs that get no pods.
 /// 2. Failed Jobs, under their CronJob if they have one. The Jobs are read oldest first, so the
@@ -121,6 +121,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             let has_no_pods = status.active == 0 && !pods.in_transition.contains(&job);
             let unchanged_seconds = scan.age(metadata.changed());
             let grace = grace_seconds(&status);
+            // `stuck` returns a finding once the Job has gone without pods for too long.
             if has_no_pods
                 && let Some(finding) = stuck(scan, entry, &job, unchanged_seconds, grace, NO_PODS)
             {
@@ -142,7 +143,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         scan.add(finding);
     }
     for (about, cron_job) in &cron_jobs {
-        if has_failed_without_trace(cron_job) {
+        if may_have_deleted_failed_job(cron_job) {
             let cause = "Its last run did not succeed, and it does not keep failed Jobs.";
             scan.add(Finding::warning(about, "LastRunFailed", cause));
         }
@@ -183,7 +184,7 @@ fn report_failures<'a>(
 }
 
 /// Whether the CronJob's last run did not succeed, and its failed Job may have been deleted.
-fn has_failed_without_trace(CronJob { spec, status, .. }: &CronJob) -> bool {
+fn may_have_deleted_failed_job(CronJob { spec, status, .. }: &CronJob) -> bool {
     let deletes_failed_jobs = match spec.job_template.spec.ttl_seconds_after_finished {
         // With a TTL of zero, a Job may be deleted before the CronJob records its success, so a
         // missing success proves nothing.

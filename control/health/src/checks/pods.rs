@@ -1,10 +1,8 @@
 //! Groups the pods that are not healthy by their workload, so that a health report has one
 //! *finding* for each workload. A datastore index selects these pods, so healthy pods are not read.
 //!
-//! A `Scan` is one run of the health checks: it reads the objects and collects the findings.
-//! [`Pods::read`] builds the groups once for each scan. The checks of workloads and Jobs then ask
-//! for a group's `finding` or `failure_loop`. Finally, [`Pods::check`] reports the groups that no
-//! other check has reported.
+//! A `Scan` is one run of all health checks. It builds the groups once, with [`Pods::read`], and
+//! the checks of workloads and Jobs use them. [`Pods::check`] then reports the remaining groups.
 
 mod cause;
 mod state;
@@ -54,8 +52,7 @@ struct UnhealthyPod<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// Counts a failed pod for `failure_loop`. Its controller replaces it, so only repeated
-    /// failures are a fault.
+    /// Counts a failed pod. Its controller replaces it, so only repeated failures are a fault.
     fn add_failed(&mut self, scan: &Scan<'a>, entry: &'a Arc<Entry>, pod: &Pod) {
         let created = entry.meta.created;
         // The latest change of the pod's conditions is taken as the time of its failure.
@@ -63,9 +60,8 @@ impl<'a> Group<'a> {
         let lifetime = scan.age(created) - since_failure;
         if lifetime < STABLE_RUN_SECONDS {
             self.short_lived += 1;
-            // If the fault persists, the replacement pod will probably fail after a similar
-            // lifetime. So the workload counts as recovered only once twice that lifetime, plus the
-            // grace period, has passed since this failure.
+            // The replacement may fail after a similar lifetime, so it is too early to assume
+            // recovery. After a lifetime of 100 s, for example, wait 200 s plus the grace period.
             if since_failure < 2 * lifetime + CONTROLLER_GRACE_SECONDS {
                 self.may_fail_again = true;
             }
@@ -156,9 +152,7 @@ impl<'a> Pods<'a> {
     }
 
     /// The finding about a workload whose pods keep failing and being replaced, for example because
-    /// they are evicted. If `is_backing_off`, the controller is delaying the next pod, so a period
-    /// without failures does not count as recovery. A workload that has an unhealthy pod gets no
-    /// such finding, because [`Self::finding`] describes that pod.
+    /// they are evicted. `is_backing_off` means that the controller is delaying the next pod.
     pub fn failure_loop(
         &self,
         scan: &Scan<'a>,
@@ -168,7 +162,9 @@ impl<'a> Pods<'a> {
         let group = self
             .groups
             .get(workload)
+            // A workload with an unhealthy pod is reported by `Self::finding` instead.
             .filter(|group| group.worst.is_none())?;
+        // During a back-off no pod runs, so the absence of failures proves nothing.
         let has_recovered = !group.may_fail_again && !is_backing_off;
         if group.short_lived < CRASH_LOOP_RESTARTS || has_recovered {
             return None;
@@ -208,10 +204,9 @@ impl<'a> Pods<'a> {
     }
 }
 
-/// Whether the pod's readiness is flapping. The event counts the failed probes, and each stands for
-/// one probe interval. If those intervals cover less than three quarters of the time that the event
-/// spans, the probe must have passed in between. For example, 30 failures at intervals of 10 s
-/// cover only 300 s of an event that spans 600 s.
+/// Whether the pod's readiness is flapping: `event` counts too few failed probes for the probe to
+/// have failed all the time. For example, 30 failures at intervals of 10 s cover only 300 s of an
+/// event that spans 600 s, so the probe must have passed in between.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
     event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {

@@ -55,8 +55,8 @@ fn repeating<'a>(
         [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
     let reference = scan.reference(target);
     let workload = scan.workload_of(target);
-    // The checks below skip a pod that is starting, or that has changed since its last warning. A
-    // pod whose readiness flaps always looks like that, so it is exempt from both checks.
+    // A pod whose readiness flaps always seems to be starting, and to have just changed. Both would
+    // hide its warning below, so such a pod is exempt.
     let is_flapping = resource == "pods"
         && event.count() >= SPAM_FILTER_BURST
         && pods::is_flapping(scan, target, &event);

@@ -126,7 +126,7 @@ fn evaluate<'a>(
         .iter()
         .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
     let failure_loop = || {
-        // No controller is taken to delay the next pod, so a period without failures is a recovery.
+        // Unlike a Job, these workloads are assumed to replace a failed pod without a back-off.
         let is_backing_off = false;
         let finding = pods.failure_loop(scan, &about, is_backing_off);
         if desired > 0 { finding } else { None }
@@ -232,7 +232,7 @@ pub(crate) fn stuck(
     (reason, cause): (&str, &str),
 ) -> Option<Finding> {
     let warnings = events::of(scan, entry);
-    // Take the newest warning, unless it predates the last change by more than timestamps can err.
+    // Ignore a warning from before the last change. Timestamps may be off by `SKEW_SECONDS`.
     let warning = warnings
         .first()
         .filter(|event| scan.age(event.last_seen()) <= unchanged_seconds + events::SKEW_SECONDS);

@@ -311,15 +311,14 @@ fn of_unready(scan: &Scan<'_>, entry: &Entry, pod: &Pod, unchanged_seconds: i64)
     let is_running = status
         .all_containers()
         .any(|container| container.state.running.is_some());
-    // A pod without a running container may just be pulling a large image, so it normally gets
-    // `STARTUP_GRACE_SECONDS`. It is reported sooner if it has a Warning event. That event must be
-    // more than `RACE_GRACE_SECONDS` newer than the last change of the pod's conditions, because an
-    // earlier warning may come from a harmless race.
+    // A Warning event counts only if it came well after the pod's conditions last changed, because
+    // an earlier one may be from a harmless race.
     let has_warning = || {
         events::of(scan, entry).first().is_some_and(|event| {
             scan.age(event.last_seen()) < unchanged_seconds - RACE_GRACE_SECONDS
         })
     };
+    // The pod may just be pulling a large image, so only a warning gets it reported early.
     let is_creation_overdue = || {
         unchanged_seconds > STARTUP_GRACE_SECONDS
             || (unchanged_seconds > CONTROLLER_GRACE_SECONDS / 2 && has_warning())

@@ -163,8 +163,8 @@ impl NodeFailure<'_> {
         is_covered.then_some(coverage.seconds)
     }
 
-    /// An exclusive claim can be used on only one node at a time. If a pod that fencing does not
-    /// cover uses the claim, the claim stays blocked, even for covered pods that share it.
+    /// Blocks the pod's exclusive claims (those that only one node can use at a time), unless
+    /// fencing covers the pod. A blocked claim also holds up the covered pods that share it.
     fn block_claims_of(&mut self, pod: &Pod) {
         if self.fencing_seconds(pod).is_some() {
             return;
@@ -285,9 +285,8 @@ fn recovery_by_eviction(
         // The pod is evicted at once, or was evicted already.
         _ => 0,
     };
-    // On a failed node, an evicted pod stays `Terminating`. The replacement has to wait for the
-    // old pod in a StatefulSet, in a Job that replaces only failed pods, and if a claim is blocked.
-    // Otherwise an evicted pod is already replaced, and can only hold up a Recreate rollout.
+    // On a failed node, an evicted pod stays `Terminating`. In the first three cases, its
+    // replacement has to wait for it.
     if kind == "StatefulSet" {
         Some(Recovery::NeedsConfirmedStop("name"))
     } else if spec["podReplacementPolicy"] == "Failed" {
@@ -295,6 +294,7 @@ fn recovery_by_eviction(
     } else if has_blocked_claim {
         Some(Recovery::NeedsConfirmedStop("volume"))
     } else if is_evicted {
+        // The pod is already replaced, and can only hold up a Recreate rollout.
         (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
     } else {
         let rebinding = may_return_to_node(pod, &[unreachable("NoSchedule"), taint]);
