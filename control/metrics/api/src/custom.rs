@@ -173,8 +173,7 @@ impl ComputedApi for CustomMetrics {
         );
         let registry = registry(&self.adapter, &self.progress)?;
         let resource_name = wanted.resource_type.group_resource();
-        // Wherever the metric turns out to be missing, prefer the more specific explanation that a
-        // pod runs on upstream's kubelet, which does not scrape it.
+        // If the metric is missing because a pod runs on upstream's kubelet, the error says so.
         let stock_kubelet_error = || self.stock_kubelet_error(&wanted, &object_selector);
         let missing =
             || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &resource_name));
