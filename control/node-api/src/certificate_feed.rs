@@ -40,9 +40,8 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// A stream lasts a random time between this many seconds and twice as many. The node must then
 /// reconnect, and is authorized again.
 const MIN_LIFETIME_SECONDS: u64 = 1800;
-/// Scans are 5 s apart (`HEARTBEAT`), but a change of the wanted names triggers an early one.
-/// Frequent changes must not keep the server scanning all the time. So the pause before an early
-/// scan is this many times the duration of the last scan: 200 ms after a scan of 10 ms.
+/// A change of the wanted Secrets triggers an early scan. To keep frequent changes from using much
+/// CPU, that scan first waits this many times the last scan's duration: 200 ms after 10 ms.
 const PAUSE_FACTOR: u32 = 20;
 /// The estimated cost of checking one Secret. If the total cost is high, [`offload`] moves the work
 /// off the async worker threads.
@@ -58,7 +57,7 @@ struct Stream {
     /// The wanted names as of the last scan. One Secret can have several names in the stream: `web`
     /// stands for the certificate in the Secret `web`, and `web/auth-file` for its password hashes.
     wanted: wanted::Names,
-    /// The time of the next scan.
+    /// The time of the next scan, normally `HEARTBEAT` (5 s) after the last one.
     scan_at: Instant,
     /// A change of the wanted names triggers an early scan, but not before this time.
     earliest_scan_at: Instant,

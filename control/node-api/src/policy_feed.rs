@@ -44,9 +44,8 @@ enum Source {
     /// All pods, but only the changes that matter to policies: those of labels, IPs and named
     /// ports.
     Peers,
-    /// The pods on the requesting node. Their changes produce no line other than a `Synced`. The
-    /// node needs that line, because it does not start a pod until the stream has reached that
-    /// pod's revision.
+    /// The pods on the requesting node. The node starts a pod only once the stream has reached the
+    /// pod's revision, so a change to one of these pods makes a `Synced` due at once.
     OwnPods,
 }
 

@@ -1,7 +1,6 @@
-//! Computes the names of the *wanted* Secrets, which are the Secrets that the Ingresses and
-//! Gateways of the built-in proxy refer to. Each node has a stream on which it receives these
-//! Secrets. One task computes the names for all streams, so that no stream has to decode Ingresses.
-//! A Gateway's Secrets are listed in the ConfigMap that holds its compiled configuration.
+//! Computes the names of the *wanted* Secrets: those that the built-in proxy needs for its
+//! Ingresses and Gateways. Each node receives these Secrets on a stream. One task computes the
+//! names for all streams, so that no stream has to decode Ingresses.
 //!
 //! The task starts when the first stream subscribes, and exits when the last stream is closed. The
 //! task also exits if one of its watches expires, and all streams are then closed.
@@ -93,8 +92,8 @@ pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
         .used
         .get_or_init(|| view.by_ingress.used().into())
         .clone();
-    // Add the Secrets of Gateways. `SecretNames` collects the Secrets that each object refers to,
-    // and its method `used` returns those that fit within the limits on what is sent to nodes.
+    // Add the Secrets that the Gateways' ConfigMaps list. `used` leaves out any that exceed the
+    // limits on what is sent to nodes.
     let mut of_gateways = SecretNames::default();
     for entry in snapshot.lookup(&GATEWAYS, Some(gateways::NAMESPACE), "") {
         let config = entry.decode::<ConfigMap>().unwrap_or_default();

@@ -47,6 +47,7 @@ mod tests {
             assert_eq!(permits.len(), MAX_SEARCHES_PER_HOLDER);
             held.extend(permits);
         }
+        // All 16 searches are running. A fifth tenant still gets one, which aborts another.
         assert!(admit("another").is_some());
         assert_eq!(held.iter().filter(|permit| permit.is_revoked()).count(), 1);
     }

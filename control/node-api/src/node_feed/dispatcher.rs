@@ -10,9 +10,6 @@
 //!
 //! A stream that is still sending its last batch has no request in the queue. It skips the round,
 //! and later gets one batch with everything that it missed.
-//!
-//! The number of streams is limited for each *holder*, which is the user that a request is
-//! attributed to. That is normally a node.
 
 use super::slots::Slots;
 use super::view;
@@ -28,8 +25,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// A node needs only one stream. The limit is higher because the node's earlier streams may still
-/// be open on connections that the node has abandoned.
+/// The limit for each `Holder`, the user who opens streams, which is normally a node. A node needs
+/// only one stream, but its earlier ones may still be open on abandoned connections.
 const STREAMS_PER_HOLDER: usize = 4;
 /// After a round with changes, the dispatcher pauses this long for each node, so that a server
 /// sends at most about 2,500 batches a second. With 1,000 nodes, the pause is 400 ms.
