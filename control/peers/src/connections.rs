@@ -1,11 +1,6 @@
 //! Pools the connections to other servers. There are two connections to each server, called
 //! *lanes*: one for small, urgent calls, and one for bulk data. A connection is opened on first
 //! use. HTTP/2 pings check it, because a hung process keeps its sockets open.
-//!
-//! Nothing checks a connection during its TLS handshake: the connect timeout covers only TCP's
-//! handshake, and pings begin only after TLS's. If TLS handshake packets are lost, the connection
-//! can wait over a minute for a retransmission. So when a call times out on a connection that has
-//! been silent for a while, the connection is dropped, and the next call opens a new one.
 
 use crate::PeerTls;
 use crate::failure::NotConnected;
@@ -87,7 +82,11 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Drops `connection` after a call on it has timed out, unless it is new or has received a response recently.
+    /// Handles a call that has timed out: drops its `connection` if that has been silent for
+    /// `CONNECT_TIMEOUT`, so that the next call opens a new one.
+    ///
+    /// Nothing else detects a TLS handshake that is stuck, possibly for over a minute. The connect
+    /// timeout covers only TCP's handshake, and pings begin only after TLS's.
     pub fn record_timeout(&self, connection: &Connection) {
         if connection.last_response.lock().elapsed() < CONNECT_TIMEOUT {
             return;

@@ -146,6 +146,7 @@ mod tests {
     #[test]
     fn a_member_is_probed_on_each_host_but_not_at_this_servers_address() {
         let hosts = ["own".to_owned(), "[::1]".to_owned()];
+        // This server is at `own:1`, which is never probed.
         for (stored, expected) in [
             ("old:1", "[::1]:1 old:1"),
             ("own:1", "[::1]:1"),

@@ -71,15 +71,13 @@ async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Resu
     on_disk(move || retired::add(&dir, &keys)).await
 }
 
-/// Returns this server's retired keys for a peer. The response includes older keys that are still
-/// in the *key ring*, the set of keys in use. It omits the current key, and a newer key that a
-/// rotation is introducing.
+/// Returns this server's keys for a peer, except the current key and the next key of a rotation.
 pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> {
     let dir = store.keys_dir().to_owned();
     let all = on_disk(move || retired::all(&dir)).await?;
     let (ring, current) = store.keys();
-    // The ring's keys from `current` upwards are omitted. Two different keys can have the same ID,
-    // so a key with such an ID is still sent if it differs from the ring's.
+    // `ring` has the keys in use. Two different keys can have the same ID, so a key is omitted only
+    // if it also equals the one in `ring`.
     let keys = all
         .into_iter()
         .rev()

@@ -39,8 +39,8 @@ pub(crate) struct PeerService {
     pub peer: Peer,
     /// A partly received snapshot, which the leader can resume.
     pub incoming: Arc<Incoming>,
-    /// Hands out a guard for each stream from the leader. Calling `end` on the guard records a
-    /// normal end. Dropping it without that call starts a check of whether the leader has exited.
+    /// Provides a guard for each stream from the leader. If a guard is dropped before its `end` is
+    /// called, the stream broke, and this server checks whether the leader has exited.
     pub leader_streams: LeaderStreams,
 }
 
@@ -60,10 +60,10 @@ impl PeerService {
 
     /// Authenticates a caller that replicates to this server, and detects a rolled-back disk.
     ///
-    /// This server's disk may have been rolled back to a time when the cluster had no other member.
-    /// This server then elects itself, and its log diverges from the cluster's. The real leader
-    /// still calls it, but is missing from the old `roster`, the stored list of servers. So a
-    /// leader that has no other members stops when an unknown leader calls.
+    /// If the disk was rolled back to a time when this server was the only member, the server
+    /// elects itself, and its log diverges from the cluster's. The real leader still calls it, but
+    /// is not in the old `roster` (the stored list of servers). So a leader without other members
+    /// stops when an unknown leader calls.
     fn authenticate_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.authenticate(request)?;
         let store = self.membership.store();
@@ -97,9 +97,8 @@ impl PeerService {
         })
     }
 
-    /// Receives the parts of a snapshot that follow `Begin`: the chunks of data (`Part::Frame`, not
-    /// the gRPC `Frame`), and then `End`. Returns the store's state that they encode. An
-    /// interrupted transfer is kept, to be resumed.
+    /// Receives a snapshot's chunks of data (`Part::Frame`) up to `Part::End`, and returns the
+    /// store's state that they encode. An interrupted transfer is kept, to be resumed.
     async fn receive_snapshot(
         &self,
         mut transfer: Transfer,
@@ -439,8 +438,8 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<AdmitResponse>, Status> {
         let caller = self.authenticate(&request)?;
         let admit_request = request.into_inner();
-        // If the caller is not the joining server, the caller has forwarded this request. It must
-        // not be forwarded a second time, so `local()` handles it on this server.
+        // A request from anyone but the joining server was forwarded. `local()` handles it on this
+        // server, so that it is not forwarded again.
         let is_forwarded = admit_request.id != caller.from;
         let member = Member {
             id: admit_request.id,

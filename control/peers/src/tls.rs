@@ -60,11 +60,8 @@ fn only_server(
 }
 
 /// Learns the approximate time from a peer's verified certificate, if this machine's clock is not
-/// set.
-///
-/// The *signing time* is the time with which this server dates new certificates. It is advanced to
-/// the issue date of the peer's certificate. Otherwise, if this server's own certificate had
-/// expired, its replacement could be dated so early that peers would refuse it too.
+/// set. Otherwise this server could issue itself a certificate that its peers see as expired.
+/// `signing_time` is the clock by which it dates new certificates.
 fn learn_time(verified: &[u8]) {
     if signing_time::is_impossible(caravel_api::clock::machine())
         && let Some(validity) = Validity::of_der(verified)

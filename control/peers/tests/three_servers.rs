@@ -1,8 +1,6 @@
 //! Tests three servers over real sockets and mutual TLS: they form a cluster, replicate, survive
 //! the loss of their leader, and refuse unauthorized callers.
 //!
-//! A *level* is a version of the Raft log's entry formats. An *incarnation* is the random ID of a
-//! server's data directory. The *roster* is the stored list of servers, with their incarnations.
 //! `speak_as` sets the identity and the certificate that a transport presents to other servers.
 #![allow(clippy::disallowed_methods)]
 
@@ -44,7 +42,8 @@ impl Server {
         Server::supporting(authority, id, cluster, Level::HIGHEST).await
     }
 
-    /// Starts a server that supports the levels up to `supports`, to imitate an older release.
+    /// Starts a server that can read the Raft log's formats (*levels*) only up to `supports`, to
+    /// imitate an older release.
     async fn supporting(
         authority: &Authority,
         id: u64,
@@ -128,6 +127,7 @@ impl Server {
 async fn three_voters(authority: &Authority) -> Vec<Server> {
     let first = Server::start(authority, 1, None).await;
     let me = first.store.identity();
+    // Add the first server to the stored list of servers. `incarnation` identifies its disk.
     let own = Member {
         id: 1,
         incarnation: me.incarnation,
@@ -342,7 +342,7 @@ async fn foreign_certificates_and_wiped_disks_are_refused() {
     outsider.speak_as(servers[1].store.identity(), tls);
     let refused = outsider.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("not a server's"), "{refused}");
-    // Server 2's certificate with a new data directory, whose incarnation is not the roster's.
+    // Server 2's certificate with a new data directory, as after its disk was wiped.
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("a different disk"), "{refused}");
@@ -431,8 +431,7 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
         assert_eq!(refused.message(), expected);
     }
     assert_eq!(servers[0].store.members().list().len(), 3);
-    // A server that overstates its level stops at the first entry that it cannot read, whether or not it was admitted
-    // by then.
+    // This server now lies about its level. It must stop at the first entry that it cannot read.
     let request = AdmitRequest {
         supports: Level::HIGHEST.0,
         ..old.admit_request()
