@@ -35,8 +35,8 @@ use crate::strategy::{Grace, Strategy, Subresource};
 /// argument must be of this kind, as `decode` returns it. Any other causes a panic.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
-    /// Clones `object` if it has this kind's Rust type. If a caller coerced the value to [`Object`]
-    /// itself, the caller's crate would compile the generic methods of `Object` a second time.
+    /// Clones `object` if it has this kind's Rust type. This saves compile time: a crate that cast
+    /// the value to [`Object`] itself would compile all of that trait's methods again.
     fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
         None
     }
@@ -55,9 +55,8 @@ pub trait Resource: Send + Sync {
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
     /// Decodes and normalises stored JSON, which is in the storage version.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// Returns the same result as decoding `json`, which must be the encoding of `object`. The
-    /// decoding is skipped, and `object` is reused, if `object` has this kind's Rust type and a
-    /// round trip through JSON would not change it.
+    /// Returns the result of decoding `json`, which must be the encoding of `object`. If that
+    /// result is certain to equal `object`, the decoding is skipped and `object` is reused.
     fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         self.decode(json)
     }
@@ -89,9 +88,8 @@ pub trait Resource: Send + Sync {
     }
     /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
     fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
-        // A UID that differs from the stored one means that the write was meant for an earlier
-        // object of this name. Preparation may overwrite the metadata, so the client's UID is put
-        // back afterwards for validation to reject.
+        // A write that was meant for an earlier object of this name must fail validation. Its UID
+        // differs from the stored one, so keep that UID, which preparation could overwrite.
         let is_other = |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
         let other_uid = new.meta_mut().uid.take_if(is_other);
         match self.subresource(subresource) {

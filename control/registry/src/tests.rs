@@ -2,10 +2,10 @@
 //! validation) decides. `make twin`, which sends the same requests to Caravel and to Kubernetes,
 //! shows that Kubernetes behaves the same.
 //!
-//! Each case begins with the kind of write and a JSON merge patch that is applied to a base object.
-//! For `assert_errors`, the last column is a substring of the expected error, or `VALID`. For
-//! `assert_stored`, the last two columns are a JSON pointer and the value that must be stored
-//! there. `NONE` means that the field is absent.
+//! Each row is the kind of write, a JSON merge patch of the base object, and the expectation:
+//!
+//! - `assert_errors` expects a substring of the error, or `VALID`.
+//! - `assert_stored` expects a value at a JSON pointer. `NONE` means that the field is absent.
 
 use serde_json::{Value, json};
 
@@ -51,6 +51,7 @@ fn quotas_and_limits() {
     let scopes = |scopes: &[&str]| json!({"spec": {"scopes": scopes}});
     let quota = namespaced(scopes(&["Terminating", "BestEffort"]));
     assert_errors("ResourceQuota", &quota, &[
+        // The scopes are compared as a set.
         (Update, scopes(&["BestEffort", "Terminating", "BestEffort"]), VALID),
         (Update, scopes(&["BestEffort"]), "immutable"),
     ]);
@@ -68,6 +69,7 @@ fn status_updates_are_normalised_and_keep_some_old_values() {
     let observed = "/status/conditions/0/observedGeneration";
     let allocated = json!({"status": {"containerStatuses": [{"allocatedResources": {"cpu": "1000m"}}]}});
     assert_stored("Pod", &namespaced(ready(json!(2))), &[
+        // A missing or negative generation keeps the stored one.
         (Status, ready(NONE), observed, json!(2)),
         (Status, ready(json!(-1)), observed, json!(2)),
         (Status, ready(json!(1)), observed, json!(1)),
@@ -121,6 +123,7 @@ fn an_event_with_an_event_time_may_be_about_another_namespace() {
 #[rustfmt::skip]
 fn an_empty_reclaim_policy_is_stored_and_cannot_change() {
     let class = |policy| json!({"metadata": {"name": "a"}, "provisioner": "p", "reclaimPolicy": policy});
+    // An update between "" and "Delete" is accepted, but keeps the stored value.
     assert_stored("StorageClass", &class(""), &[(Create, json!({}), "/reclaimPolicy", json!("")), (Update, class("Delete"), "/reclaimPolicy", json!(""))]);
     assert_stored("StorageClass", &class("Delete"), &[(Update, class(""), "/reclaimPolicy", json!("Delete"))]);
     assert_errors("StorageClass", &class(""), &[(Create, json!({}), VALID), (Update, class("Retain"), "immutable")]);

@@ -1,11 +1,11 @@
 //! Warnings about writes that Kubernetes refuses, and that Caravel accepts because an earlier
 //! Caravel release accepted them.
 //!
-//! Such a write is *tolerated*: refusing it now would break manifests that work today. If Caravel
-//! turns out to lack one of upstream's checks, that check is therefore added here instead of to the
-//! kind's validation, unless the write is a security hole or loses data. The checks see the object
-//! as it was sent, because defaulting may replace an empty string, and the kind's strategy may
-//! reset a field.
+//! Such a write is *tolerated*: refusing it now would break manifests that work today. So add a
+//! missing upstream check here, and not to the kind's validation. Only a write that is a security
+//! hole or loses data must be refused.
+//!
+//! The checks see the object as it was sent, before defaulting or a reset of fields hides a fault.
 
 mod admission;
 mod network;

@@ -169,10 +169,8 @@ fn job(job: &Job) -> bool {
 /// Whether `json` has an empty list or an empty map. An empty struct is neither. The JSON must have
 /// no whitespace, as the encoder writes it.
 pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
-    // `path` has an item for each open object or list: the last string before its opening bracket.
-    // That string is the key of the object or list, unless its parent is a list. For
-    // example, at the `{}` in `{"volumes":[{"emptyDir":{}}]}`, `path` is "" (for the root),
-    // "volumes", "volumes" (for the list's item), and "emptyDir".
+    // `path` has an item for each open object or list: the last string before its bracket. At the
+    // `{}` in `{"volumes":[{"emptyDir":{}}]}`, it is `["", "volumes", "volumes", "emptyDir"]`.
     let mut path: Vec<&[u8]> = Vec::with_capacity(16);
     let mut last_string: &[u8] = b"";
     let mut rest = json;

@@ -1,7 +1,7 @@
-//! Compares and moves the `spec` and the `status` of an object separately, for the kinds that are
-//! written most often. The API server can then encode only the top-level JSON member that a write
-//! changed, and copy the other members from the stored bytes. For example, if a node reports a new
-//! status for a pod, [`changed`] returns only `{"status":{...}}`.
+//! Lets the API server encode only the top-level JSON member, `spec` or `status`, that a write
+//! changed, and copy the rest from the stored bytes. For example, if a node reports a new status
+//! for a pod, [`changed`] returns only `{"status":{...}}`. This covers the kinds that are written
+//! most often.
 //!
 //! A status is *separable* if normalising it does not depend on the rest of the object, so that the
 //! status can be decoded by itself. Only kinds with such a status may be listed in

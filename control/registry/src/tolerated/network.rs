@@ -18,8 +18,8 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     let old = old.and_then(|old| old.spec.as_ref());
     let had_cluster_ip = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
-        // Unchanged values are not reported, because Kubernetes lets an update that changes the
-        // type to ExternalName keep the old values, and drops them.
+        // Only new values are reported. When an update changes the type to ExternalName, Kubernetes
+        // silently drops the values that are left over from the old type.
         macro_rules! is_new {
             ($field:ident) => {
                 spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)

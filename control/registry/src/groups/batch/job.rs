@@ -335,8 +335,7 @@ fn validate_template_changes(
     let (Some(new), Some(mut before)) = (&new_template.spec, old_spec.template.spec.clone()) else {
         return;
     };
-    // The fields that may change are copied into `before`, so that any remaining difference is an
-    // error.
+    // Copy the fields that may change into `before`, so that any remaining difference is an error.
     // Of the affinity, only `nodeAffinity` may change.
     let node_affinity = new
         .affinity

@@ -32,11 +32,10 @@ impl Strategy for EndpointSlice {
         }
     }
 
-    /// If the endpoints changed, drops `deprecatedTopology` as for a create, because clients may
-    /// not write that field. Kubernetes compares the endpoints before it drops the field, so an
-    /// update that changes only `deprecatedTopology` still increments the generation.
+    /// Drops `deprecatedTopology` from changed endpoints, because clients may not write that field.
     fn prepare_update(&mut self, old: &Self) {
         if self.endpoints != old.endpoints {
+            // As in Kubernetes, a change of only the dropped field still increments the generation.
             self.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
             self.prepare_create();
         }

@@ -194,6 +194,7 @@ mod tests {
             (Create, json!({"metadata": {"name": "catch-all"}}), "fixed value"),
             (Create, json!({"spec": {"type": "Exempt", "limited": null}}), "if and only if"),
             (Create, json!({"spec": {"limited": {"lendablePercent": 101}}}), "lendablePercent"),
+            // The default hand size of 8 exceeds 4 queues, and needs 80 hash bits for 1024 queues.
             (Create, json!({"spec": {"limited": {"limitResponse": {"queuing": {"queues": 4}}}}}), "handSize"),
             (Create, json!({"spec": {"limited": {"limitResponse": {"queuing": {"queues": 1024}}}}}), "entropy"),
             (Create, json!({"spec": {"limited": {"limitResponse": {"type": "Reject"}}}}), "queuing: Forbidden"),

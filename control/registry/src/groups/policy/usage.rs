@@ -140,7 +140,7 @@ impl ScopeFacts {
                     selects(scope, priority_class.as_ref())
                 }
                 ("VolumeAttributesClass", Self::Claim { classes }) => {
-                    // The first test covers a claim without any class.
+                    // For a claim without any class, `first` is `None`, which a scope may select.
                     selects(scope, classes.first())
                         || classes.iter().any(|class| selects(scope, Some(class)))
                 }

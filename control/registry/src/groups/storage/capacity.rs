@@ -10,7 +10,7 @@ use crate::{validation::labels, validation::names, validation::quantities};
 
 impl Strategy for CSIStorageCapacity {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
-    /// The decoder finds this kind's quantities, to check their syntax, by walking the schema.
+    /// The decoder walks the schema to find this kind's quantities and check their syntax.
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {

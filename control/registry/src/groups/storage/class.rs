@@ -23,17 +23,15 @@ impl Strategy for StorageClass {
     const RETURN_DELETED_OBJECT: bool = true;
 
     fn apply_defaults(&mut self) {
-        // Only an absent policy gets the default, and an empty string is stored as it is. The
-        // volumes of a class with an empty policy get the default of a PersistentVolume, which is
-        // `Retain`.
+        // An empty policy is kept, not defaulted. The volumes of such a class get `Retain`, the
+        // default of a PersistentVolume.
         self.reclaim_policy
             .get_or_insert_with(|| "Delete".to_owned());
         default_if_empty(&mut self.volume_binding_mode, "Immediate");
     }
 
-    /// Keeps the stored `reclaimPolicy` if an update changes it between `""` and `Delete`. Releases
-    /// up to 0.5.0 stored an empty policy as `Delete`, so applying the same manifest again would
-    /// otherwise change an immutable field.
+    /// Ignores a change of the immutable `reclaimPolicy` between `""` and `Delete`. Releases up to
+    /// 0.5.0 stored `""` as `Delete`, and applying the same manifest again must still succeed.
     fn prepare_update(&mut self, old: &Self) {
         let is_default =
             |class: &Self| matches!(class.reclaim_policy.as_deref(), Some("" | "Delete"));

@@ -37,10 +37,9 @@ pub fn apply(pod: &mut Pod) {
     }
 }
 
-/// On an update, merges the label keys into the spread constraints of `new`, but only if the result
-/// equals the stored constraints. A client that sends its original manifest again would otherwise
-/// appear to change an immutable field. Releases up to 0.4 accepted such an update, because they
-/// did not merge these keys.
+/// Lets an update repeat the original manifest, which releases up to 0.4 accepted. That manifest
+/// lacks the merged requirements, and so would appear to change the immutable spread constraints.
+/// The keys are merged into `new` only if that gives exactly the stored constraints.
 pub fn merge_if_unchanged(new: &mut Pod, old: &Pod) {
     let (Some(new), Some(stored), Some(labels)) = (&mut new.spec, &old.spec, &old.metadata.labels)
     else {

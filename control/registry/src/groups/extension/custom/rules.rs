@@ -1,10 +1,8 @@
-//! Decodes, defaults and validates the objects of one version of a custom resource. `Rules` does
-//! that through the same `Resource` trait as built-in kinds do. A `Custom` is one object: its
-//! metadata, and its other top-level fields in `members`.
+//! Decodes, defaults and validates the objects of one version of a custom resource. `Rules`
+//! implements the same `Resource` trait as the built-in kinds. A `Custom` is one object.
 //!
-//! A written object is decoded and pruned (`read`), defaulted, and validated (`validate_content`).
-//! `encode_stored` then gives it the storage version's `apiVersion`, and prunes it with that
-//! version's schema. A stored object is pruned and defaulted when it is served (`read_stored`).
+//! A written object is pruned, defaulted and validated in the request's version, and is pruned
+//! again for the storage version. A stored object is pruned and defaulted when it is served.
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`,
 //! `status_strategy.go`, `validator.go`).
@@ -171,7 +169,7 @@ impl Rules {
         Ok(object)
     }
 
-    /// Validates an object's size after defaulting and its `kind`, and then, in this order:
+    /// Refuses an object that defaulting made too large, or that has the wrong `kind`. Then checks:
     ///
     /// 1. The OpenAPI schema.
     /// 2. The fields of the `scale` subresource.
@@ -219,7 +217,7 @@ impl Rules {
         FieldErrors(errors)
     }
 
-    /// Validates `part` of an object against the OpenAPI schema, which `judge` does.
+    /// Validates `part` of an object against the OpenAPI schema.
     fn schema_errors(&self, value: &Value, old: Option<&Value>, part: Part) -> Vec<FieldError> {
         if part == Part::Whole {
             return self.schema.judge(value, old, &Path::root());
@@ -399,6 +397,7 @@ impl Resource for Rules {
                 None => new.members.remove("status"),
             };
         }
+        // `members` has all top-level fields except `metadata`.
         if new.members != old.members {
             new.meta.generation = Some(old.meta.generation.unwrap_or(0) + 1);
         }
