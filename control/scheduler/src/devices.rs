@@ -61,9 +61,8 @@ pub struct Devices {
     pub demand: Option<Arc<Demand>>,
 }
 
-/// Any two values are equal. `Devices` is a field of `PodView`, which is compared to detect changes
-/// of a pod. The field is filled in only later, during an attempt, so it must not affect that
-/// comparison.
+/// Any two values are equal, so that `Devices` is ignored when two versions of a pod (`PodView`)
+/// are compared. A scheduling attempt fills it in, and that is not a change of the pod.
 impl PartialEq for Devices {
     fn eq(&self, _: &Devices) -> bool {
         true
@@ -104,9 +103,8 @@ struct ClaimsToAllocate {
 struct Progress {
     /// The search budget that this attempt has used, and its cache of selector results.
     search_state: SearchState,
-    /// A cache of the claims to allocate. They depend only on which of the pod's extended resources
-    /// a node does not advertise, so the names of those resources are the key.
-    plans: BTreeMap<Vec<String>, Arc<ClaimsToAllocate>>,
+    /// The claims to allocate, cached by the pod's extended resources that a node lacks.
+    claims_cache: BTreeMap<Vec<String>, Arc<ClaimsToAllocate>>,
     /// The claims to allocate and the picked devices of each feasible node.
     nodes: HashMap<String, (Arc<ClaimsToAllocate>, Vec<Pick>)>,
     /// The indexes of the allocated claims that made a node infeasible.
@@ -240,12 +238,12 @@ impl Demand {
             return Err("resourceclaim not available on the node".to_owned());
         }
         // Search for devices for the other claims.
-        let plan = self.plan(allocatable, progress)?;
-        let picks = if plan.wanted.is_empty() {
+        let node_claims = self.node_claims(allocatable, progress)?;
+        let picks = if node_claims.wanted.is_empty() {
             Ok(Vec::new())
         } else {
             search::allocate(
-                &plan.wanted,
+                &node_claims.wanted,
                 &self.taint_rules,
                 node,
                 inventory,
@@ -254,7 +252,9 @@ impl Demand {
         };
         match picks {
             Ok(picks) => {
-                progress.nodes.insert(node.name.to_owned(), (plan, picks));
+                progress
+                    .nodes
+                    .insert(node.name.to_owned(), (node_claims, picks));
                 Ok(())
             }
             Err(SearchError::Unfit(why)) => Err(why),
@@ -268,7 +268,7 @@ impl Demand {
 
     /// Returns the claims to allocate on a node with this `allocatable`. Nodes that lack the same
     /// extended resources share one result.
-    fn plan(
+    fn node_claims(
         &self,
         allocatable: &Amounts,
         progress: &mut Progress,
@@ -276,8 +276,8 @@ impl Demand {
         let mut classes = self.classes.clone();
         classes.retain(|resource, _| allocatable.get(resource) == 0);
         let resources: Vec<String> = classes.keys().cloned().collect();
-        if let Some(plan) = progress.plans.get(&resources) {
-            return Ok(plan.clone());
+        if let Some(node_claims) = progress.claims_cache.get(&resources) {
+            return Ok(node_claims.clone());
         }
         let (mut wanted, mut mappings) = (self.unallocated.clone(), Vec::new());
         if !classes.is_empty() {
@@ -292,16 +292,16 @@ impl Demand {
             let requests = ClaimRequests::with_classes(claim.into(), &find_class)?;
             wanted.push(Arc::new(requests));
         }
-        let plan = Arc::new(ClaimsToAllocate { wanted, mappings });
-        progress.plans.insert(resources, plan.clone());
-        Ok(plan)
+        let node_claims = Arc::new(ClaimsToAllocate { wanted, mappings });
+        progress.claims_cache.insert(resources, node_claims.clone());
+        Ok(node_claims)
     }
 
     /// Scores a node. A request with `firstAvailable` lists alternatives in order of preference,
     /// and the score is higher if the pod gets the earlier ones on this node.
     pub fn score(&self, node: &str) -> i64 {
         let progress = self.progress.lock();
-        let Some((plan, picks)) = progress.nodes.get(node) else {
+        let Some((node_claims, picks)) = progress.nodes.get(node) else {
             return 0;
         };
         let chosen: BTreeSet<_> = picks
@@ -310,7 +310,7 @@ impl Demand {
             .collect();
         let mut score = 0;
         for (claim_index, (request_index, alternative_index)) in chosen {
-            let alternatives = &plan.wanted[claim_index].requests[request_index];
+            let alternatives = &node_claims.wanted[claim_index].requests[request_index];
             score += alternatives[alternative_index].score;
         }
         score
@@ -319,7 +319,7 @@ impl Demand {
     /// Returns the allocations that the pod gets on a node that has passed `evaluate`.
     pub(crate) fn grants(&self, node: &str) -> Option<Grants> {
         let progress = self.progress.lock();
-        let (plan, picks) = progress.nodes.get(node)?;
+        let (node_claims, picks) = progress.nodes.get(node)?;
         let old = self.allocated.iter().filter_map(|allocated| {
             Some(Grant {
                 allocation: claims::allocation(&allocated.claim)?.clone(),
@@ -327,18 +327,22 @@ impl Demand {
                 is_new: false,
             })
         });
-        let new = plan.wanted.iter().enumerate().map(|(index, wanted)| {
-            let own: Vec<&Pick> = picks.iter().filter(|pick| pick.claim == index).collect();
-            Grant {
-                claim: wanted.claim.clone(),
-                allocation: result::allocation(wanted, &own, node),
-                is_new: true,
-            }
-        });
+        let new = node_claims
+            .wanted
+            .iter()
+            .enumerate()
+            .map(|(index, wanted)| {
+                let own: Vec<&Pick> = picks.iter().filter(|pick| pick.claim == index).collect();
+                Grant {
+                    claim: wanted.claim.clone(),
+                    allocation: result::allocation(wanted, &own, node),
+                    is_new: true,
+                }
+            });
         Some(Grants {
             node: node.to_owned(),
             claims: old.chain(new).collect(),
-            mappings: plan.mappings.clone(),
+            mappings: node_claims.mappings.clone(),
         })
     }
 

@@ -213,9 +213,8 @@ pub fn unreachable(effect: &str) -> Taint {
     }
 }
 
-/// A pod can opt in to be *fenced*: stopped when its node cannot renew its Lease. Returns the taint
-/// that a node gets once such pods have had to stop, which may be long before the node is marked
-/// unreachable.
+/// The taint that a node gets when its missed Lease renewals have stopped the pods that opted in to
+/// *fencing*. That may be long before the node is marked unreachable.
 pub fn fenced() -> Taint {
     Taint {
         key: caravel_pod::fencing::TAINT.to_owned(),

@@ -73,9 +73,8 @@ pub struct Plugin {
     pub score: Option<Scoring>,
     /// The queueing hint: whether this change can help a pod that the filter rejected.
     pub helps: fn(&PodView, Change<'_>) -> bool,
-    /// Extracts the fields of an unschedulable pod that `helps` reads. When a bound pod changes
-    /// ([`Change::Pod`]), the scheduler groups the unschedulable pods by this value, and calls
-    /// `helps` for only one pod of each group. So equal values must lead to the same result.
+    /// Extracts the fields of an unschedulable pod that `helps` reads. For a [`Change::Pod`],
+    /// the scheduler calls `helps` once for all pods with an equal value, so omit no such field.
     pub hint_input: fn(&PodView) -> HintInput,
     /// Suggests what a user can do about a node that the filter rejected.
     pub advice: fn(&PodView, &NodeView) -> Vec<String>,

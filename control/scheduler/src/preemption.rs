@@ -1,9 +1,8 @@
 //! Preemption: finds the pods of lower priority whose deletion would make a pod schedulable.
 //!
 //! A node is a *candidate* if the pod fits once all pods of lower priority are removed. As many of
-//! the removed pods as possible are then put back. Pods that a PodDisruptionBudget protects come
-//! first, and otherwise higher priorities come first. The pods that stay removed are the *victims*.
-//! Upstream: `framework/preemption` and `defaultpreemption`.
+//! them as possible are then put back, and the rest are the *victims*. Upstream:
+//! `framework/preemption` and `defaultpreemption`.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -128,9 +127,8 @@ fn select_victims(
     if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
-    // Find the *protected* pods, whose eviction would violate a budget. A budget's allowed
-    // disruptions are spent on the least important pods first, and the remaining pods are
-    // protected. A pod that is already terminating spends no disruption.
+    // Sort the least important pods first, so that they use up the budgets' allowed disruptions.
+    // The pods for which no disruption is left are *protected*.
     lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
     lower.reverse();
     // Pair each pod with whether it is protected. `rev` puts the most important pods first again.

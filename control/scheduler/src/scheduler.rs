@@ -94,10 +94,10 @@ impl Scheduler {
         }
     }
 
-    /// Discards all state except the record of which pods have caused panics. The quarantine also
-    /// stores the objects of the pods that it holds back, and `release` drops those objects.
+    /// Discards all state except the record of which pods have caused panics.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
+        // Drop the quarantined pods' objects.
         quarantine.release();
         *self = Scheduler::new(self.config.clone(), self.pod_metrics.metrics.clone());
         self.quarantine = quarantine;
@@ -284,11 +284,10 @@ impl Scheduler {
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
         if filtered.is_err() && view.devices.demand.is_some() {
-            // The pod needs devices, and no node fits. Searching for devices can be slow, so the
-            // pod is queued as if it were created 60 seconds from now, behind newer pods.
-            // A search for devices also gives up after a few nodes. Move the start, or every
-            // attempt would try the same nodes.
+            // The pod needs devices, and no node fits. The search for devices can be slow, so let
+            // newer pods go first: queue this pod as if it were created 60 seconds from now.
             self.queue.demote(name, time::after(time::now(), 60));
+            // That search tries only a few nodes, so the next attempt must start at other ones.
             self.search_start = self.search_start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
         if view.deadline.has_passed() {

@@ -155,8 +155,7 @@ impl DelayedClaim {
             .any(|selector| selector.matches(node.labels))
     }
 
-    /// Whether the write of [`Volumes::reserve`] for this node is still in effect: a volume is
-    /// reserved for the claim, or the claim has the node selected.
+    /// Whether a volume is reserved for the claim, or the claim has this node selected.
     fn is_reserved_on(&self, node: Location<'_>) -> bool {
         // If a volume is reserved for the claim, `candidates` has only reserved volumes.
         let has_reserved_volume = self
@@ -310,9 +309,9 @@ impl Volumes {
         if lacks_csi_capacity {
             return true;
         }
-        // For local-path volumes, reject the node only if the volumes' sizes would add up to more
-        // than its disk. The provisioner checks the actual free space. The scheduler does not,
-        // because a change of free space does not requeue an unschedulable pod.
+        // Reject the node only if its local-path volumes would add up to more than its disk. The
+        // actual free space is left to the provisioner, because a change of free space would not
+        // requeue an unschedulable pod.
         let fits = self.fit_of_each_request(node, chosen);
         fits.iter()
             .any(|(request, fit)| *fit == Fit::Overcommitted && !request.overcommit)

@@ -32,7 +32,8 @@ impl Budgets {
         }
     }
 
-    /// The budgets that deleting the pod would count against, each with the disruptions that its status allows.
+    /// The budgets that deleting the pod would count against, each with its `disruptionsAllowed`. A
+    /// budget that has already counted this pod as disrupted is left out.
     fn covering(&self, pod: &PodInfo) -> Vec<(ObjectName, i32)> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !pod.terminating) else {
             return Vec::new();

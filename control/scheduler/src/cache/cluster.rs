@@ -39,8 +39,8 @@ pub struct NodeView {
     /// The same sum for scoring, with default amounts for containers that request no CPU or memory.
     pub scoring_requested: Amounts,
     pub ports: Vec<HostPort>,
-    /// In a trial copy, the pods that were removed. A filter that counts pods does so only on the
-    /// real nodes. For a trial copy, it adjusts the counts by this list and by `added_pods`.
+    /// In a trial copy, the pods that were removed. Filters count pods on the real nodes, and
+    /// correct their counts for a trial copy with [`Self::trial_delta`].
     pub removed_pods: Vec<Arc<PodInfo>>,
     /// In a trial copy, the nominated pods that were added.
     pub added_pods: Vec<Arc<PodInfo>>,
@@ -219,9 +219,9 @@ impl Cluster {
     /// Returns the nodes of the placed pods that `selects` accepts, each with a number of such
     /// pods. A node may appear several times.
     ///
-    /// `selects` is called once for each [`Group`] of pods with the same namespace, labels and
-    /// affinity terms. An index skips most groups that do not match `selector` and `namespace`, but
-    /// not all, so `selects` must check the selector and the namespace too.
+    /// `selects` alone decides, once for each [`Group`] of pods with the same namespace, labels and
+    /// affinity terms. `selector` and `namespace` only speed up the search, so `selects` must check
+    /// them too.
     pub fn selected<F: Fn(&Group) -> bool>(
         &self,
         selector: &Selector,

@@ -33,8 +33,7 @@ type GroupId = u64;
 const ANY: u64 = 0;
 /// A selector requirement with more values than this is not used to index its affinity term.
 const MAX_INDEXED_VALUES: usize = 16;
-/// `Groups::term_keys` counts index entries to find a selector's rarest requirement. To stay cheap,
-/// it counts at most this many for each requirement.
+/// Finding a selector's rarest requirement counts at most this many index entries for each one.
 const MAX_COUNTED: usize = 16;
 
 /// The fields of a pod that affinity and topology spread can see.
@@ -202,10 +201,9 @@ impl Groups {
         ids.into_iter().filter_map(|id| self.placed.get(&id))
     }
 
-    /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term
-    /// selects matches one of these keys. The keys come from the selector's rarest requirement,
-    /// whose labels have the fewest entries in `by_term` so far. That keeps later lookups short. A
-    /// term without a usable requirement is listed under `ANY`, which every lookup reads.
+    /// Returns the keys under which `by_term` lists a term. They come from the selector's rarest
+    /// requirement, the one with the fewest entries so far, which keeps later lookups short. A term
+    /// without a usable requirement is listed under `ANY`, which every lookup reads.
     fn term_keys(&self, term: &PodTerm) -> Vec<(LabelHash, NamespaceHash)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));

@@ -1,5 +1,5 @@
-//! Resolves a pod's default topology spread selector and the namespace selectors of its affinity
-//! terms.
+//! Resolves the selectors of a pod that depend on other objects: its default selector for topology
+//! spread, and the namespace selectors of its affinity terms.
 //!
 //! A pod without its own spread constraints is spread among its *peers*: the pods of the same
 //! Services and controller. The default selector selects those peers. Upstream:

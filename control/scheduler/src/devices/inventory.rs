@@ -81,9 +81,7 @@ impl Inventory {
         self.usage.remove(&old)
     }
 
-    /// The pools that may have devices for a node, sorted by name. An incomplete or invalid pool
-    /// makes requests with `allocationMode: All` fail, so such a pool (one with a `fault`) is
-    /// included only if one of its slices may serve the node.
+    /// The pools that may have devices for a node, sorted by name.
     pub fn pools_of(&self, node: Location<'_>) -> Vec<(&PoolId, &Pool)> {
         let lists = [Some(node.name.to_owned()), None].map(|key| self.by_node.get(&key));
         let ids: BTreeSet<_> = lists
@@ -94,6 +92,8 @@ impl Inventory {
         let pools = ids.into_iter().filter_map(|id| {
             let Published { slices, pool } = self.pools.get(id)?;
             let pool = pool.get_or_init(|| Pool::build(slices));
+            // An incomplete or invalid pool (`fault`) makes `allocationMode: All` fail, so it is
+            // left out unless one of its slices may serve this node.
             let is_relevant =
                 pool.fault.is_none() || slices.values().any(|slice| may_serve(slice, node));
             is_relevant.then_some((id, pool))

@@ -252,9 +252,9 @@ fn partitions_share_counters_across_nodes() {
 
 #[test]
 fn consumable_capacity() {
-    // A device's `requestPolicy` rounds a request up, and supplies a default. `huge` exceeds the
-    // policies' maximum of 4Gi. The 8Gi of `a` are used up by 1Gi + 3Gi, and then by the default of
-    // 2Gi twice. `large` and `small` together need 5Gi, when only 4Gi are left.
+    // A device's `requestPolicy` rounds a request up, has a maximum (4Gi here, so `huge` never
+    // fits), and supplies a default. The device `a` has 8Gi. `small` and `odd` take 1Gi + 3Gi, so
+    // the 5Gi of `large` and `small` do not fit. Two default requests of 2Gi take the rest.
     let wants = |amount| {
         format!(
             "requests: [{{name: r, exactly: {{ANY, capacity: {{requests: {{memory: {amount}}}}}}}}}]"

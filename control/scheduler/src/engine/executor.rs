@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The `retry_after_seconds` of a timeout error that suggests no delay.
 const NO_RETRY_AFTER: i32 = 0;
 
-/// Makes every write as the user of the default scheduler, whichever user the caller names. An
-/// Event would otherwise be written as its source, a scheduler profile, which has no user.
+/// Makes every write as the default scheduler's user. An Event is normally written as the user
+/// named in its source, but here the source is a scheduler profile, which has no user.
 pub struct AsScheduler(pub Arc<dyn Executor>);
 
 #[async_trait]
@@ -69,9 +69,8 @@ impl StepExecutor {
             _ => &[],
         };
         let namespace = &pod.entry.meta.namespace;
-        // A decoded pod can take much memory. A step with a large pod object waits for a permit
-        // that the whole server shares. A step with a medium one waits for one of the scheduler's
-        // own permits. Small pod objects need no permit.
+        // A decoded pod can take much memory, so limit the concurrent steps by the pod's size.
+        // Large pods share their limit with the whole server, and small pods have none.
         let has_large_pod =
             victims.iter().any(|victim| victim.entry.is_large()) || pod.entry.is_large();
         let _large_permit = if has_large_pod {

@@ -183,7 +183,7 @@ impl Parked {
 /// Whether a change requeues the pod regardless of which plugin rejected it.
 fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
     match change {
-        // A new node may suit any pod, unless the pod allows `only` other nodes by name.
+        // A new node may suit any pod. If a pod lists its nodes by name, the node must be listed.
         Change::NodeAdded(node) => pod
             .node_rules
             .only()

@@ -16,9 +16,8 @@ use caravel_store::{Entry, Snapshot};
 use tokio::time::Instant;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
-/// Each panic costs a rebuild of the scheduler's state. If several pods of one namespace have
-/// caused a panic, all pending pods of that namespace wait this long after each panic, so that the
-/// namespace cannot starve the others.
+/// The pause for all pending pods of a namespace in which several pods have caused a panic. Each
+/// panic costs a rebuild of the scheduler's state, so one namespace could starve the others.
 const NAMESPACE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]

@@ -85,7 +85,7 @@ impl Queue {
         uses_extenders: bool,
         now: Instant,
     ) {
-        // Keep the later creation time that `demote` may have put into the pod's sort key.
+        // A pod that was moved behind newer pods (`demote`) keeps its later time in the sort key.
         let queued_time = self.waiting.get(name).and_then(|waiting| {
             let (_priority, time, _name) = &waiting.sort_key;
             *time

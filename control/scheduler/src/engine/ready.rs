@@ -23,10 +23,9 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 const MAX_LEAD: Duration = Duration::from_secs(1);
-/// An attempt to schedule a pod cannot be interrupted, so a pod that arrives during a long attempt
-/// has to wait. A namespace is therefore paused after an attempt that takes longer than this. The
-/// scheduler is then free for other namespaces most of the time. The value is higher in a debug
-/// build, which is several times slower.
+/// A namespace is paused after a scheduling attempt that takes longer than this. An attempt cannot
+/// be interrupted, so a series of long ones would keep the other namespaces waiting. The value is
+/// higher in a debug build, which is several times slower.
 const LONG_ATTEMPT: Duration =
     Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
 /// A pause lasts this factor times the amount by which the attempt exceeded [`LONG_ATTEMPT`].
@@ -87,9 +86,8 @@ impl Lane {
 pub struct ActiveQueue {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
-    /// The least time that any waiting namespace has used. A namespace that had no pods for long
-    /// has used far less, and would go first until it had caught up. So when a namespace gets a
-    /// pod, its used time is raised to this value.
+    /// The least time that any waiting namespace has used. A namespace that gets a pod starts from
+    /// at least this value. Otherwise one that was long idle would go first until it had caught up.
     floor: Duration,
     /// The namespaces without pods, by used time. They are remembered so that emptying its queue
     /// does not reset a namespace's time. Once `floor` reaches that time, the entry is dropped.

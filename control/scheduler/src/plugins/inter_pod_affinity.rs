@@ -118,9 +118,9 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     let topology_key_count = affinity_counts.0.len() as i64;
     let matches_itself = pod.affinity_selects(pod);
     Some(Box::new(move |node| {
-        // During preemption, `node` is a copy with victims removed and nominated pods added. The
-        // counts are those of the real cluster, so subtract the victims. Nominated pods may never
-        // arrive, so they satisfy no affinity.
+        // During preemption, `node` is a copy with victims removed and nominated pods added, while
+        // the counts above still include the victims. Nominated pods may never arrive, so they
+        // satisfy no affinity.
         let matching_victims = node
             .removed_pods
             .iter()
@@ -128,7 +128,6 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             .count() as i64;
         // If each pod of a workload must be near another one, the first could never be scheduled.
         // So a pod that matches its own affinity may go to any node while no other pod matches.
-        // Victims do not count as matches, and `total_matches` has each once for every key.
         let only_victims_match = total_matches == matching_victims * topology_key_count;
         let is_first_match = matches_itself && only_victims_match;
         // Otherwise the node's domain must still have a matching pod once the victims are gone.

@@ -128,10 +128,8 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             } else {
                 constraint.lowest
             };
-            // Preemption simulates removing victims from `node`, and adding nominated pods.
-            // `trial_delta` is the resulting change in the number of matching pods. That change can
-            // make this domain the emptiest, or end its being so. The minimum is therefore taken
-            // anew, from this domain's new count and the lowest count of the other domains.
+            // During preemption, `node` is a trial copy with pods removed or added. That changes
+            // this domain's count, and possibly the minimum, so both are computed anew.
             let change = node.trial_delta(|other| pod.spreads_with(constraint.rule, other).into());
             let trial_count = stored_count + change;
             let skew = trial_count + constraint.self_match - lowest_elsewhere.min(trial_count);

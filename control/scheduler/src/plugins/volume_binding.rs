@@ -28,15 +28,13 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }))
 }
 
-/// Returns the best [`Fit`] that any otherwise feasible node has for the pod's new local-path
-/// volumes. A `Fit` says how well the volumes fit on a node's disk, and a lower value is better.
-/// The filter rejects the nodes with a worse `Fit`. `None` means that the filter rejects no node
-/// for its `Fit`.
+/// Returns the best [`Fit`] among the nodes that could otherwise run the pod, or `None` if there is
+/// nothing to compare. A `Fit` ranks how well the pod's new local-path volumes fit on a node's
+/// disk, and lower is better.
 ///
-/// A local volume cannot follow its pod to another node, so disk space must outrank every score. It
-/// is therefore checked in the filter. Nodes are compared with the best node and not with a fixed
-/// limit. That lets a pod run even if its volume fits nowhere, provided that the StorageClass
-/// allows overcommitting.
+/// The filter rejects every node with a worse `Fit`. A local volume cannot move to another node, so
+/// disk space must outrank all scores. A fixed limit would not do: if the StorageClass allows
+/// overcommitting, the pod must run even if its volume fits nowhere.
 fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
     if !pod.volumes.need_space() {
         return None;

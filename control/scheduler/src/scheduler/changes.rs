@@ -1,9 +1,8 @@
 //! Applies watch events to the scheduler's state, and requeues the unschedulable pods that they can
 //! help.
 //!
-//! A pod is *placed* if the cache counts it on a node, because it is bound or is being bound. An
-//! unschedulable pod is *parked* until a change can help it. A pod with a *reservation* has been
-//! assigned a node, and waits for its volumes to be bound.
+//! An unschedulable pod waits in `parked` until a change can help it. A pod is *placed* if the
+//! cache counts it on a node, because it is bound or is being bound.
 
 use std::sync::Arc;
 
@@ -39,8 +38,8 @@ impl Scheduler {
         }
     }
 
-    /// Checks the volumes of the pods with a reservation again, if the change of `entry` affects
-    /// them.
+    /// A pod with a *reservation* has been assigned a node, and waits for its volumes to be bound.
+    /// This checks the volumes of each such pod again, if the change of `entry` affects them.
     fn recheck_reservations(
         &mut self,
         entry: &Entry,
@@ -116,9 +115,8 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        // `blame_panics_on` records which pod is being handled, so that a panic can be traced to
-        // that pod. The changes of a pod that has recently caused a panic are held back for a
-        // while.
+        // If handling a pod panics, `blame_panics_on` puts the blame on that pod. The quarantine
+        // then holds back the pod's changes for a while.
         if !self.quarantine.hold_back(entry, deleted, now) {
             self.blame_panics_on(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
@@ -179,9 +177,8 @@ impl Scheduler {
         match (self.pending_pods.get(&name), pod::nominated_node(&pod)) {
             // Nothing that scheduling depends on has changed.
             (Some(old), _) if **old == view => return,
-            // The pod is new to this scheduler but has a nominated node, which an earlier leader
-            // must have set. Copy that nomination into the cache. From now on the cache is the
-            // source of truth, and the nomination in the pod's status is not read again.
+            // The pod is new to this scheduler, so an earlier leader nominated the node. Copy the
+            // nomination into the cache, which is its source of truth from now on.
             (None, Some(node)) => self.cluster.nominate(&view, node),
             _ => {}
         }
@@ -194,12 +191,11 @@ impl Scheduler {
 
     /// The fast path for a placed pod whose binding, status or labels have changed: returns its
     /// updated cache entry without decoding the pod. Returns `None` if the pod must be decoded.
-    /// The fast path applies only at `metadata.generation` 1, which shows that the spec has not
-    /// changed and that the pod is not being resized.
     fn info_without_decoding(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
         let before = self.cluster.placed_pod(name)?;
-        // The functions in `mentions` search the pod's JSON text.
+        // Generation 1 shows that the spec has never changed, so the pod is not being resized.
+        // `mentions` searches the pod's JSON text.
         let is_same = meta.generation == 1
             && meta.uid.as_str() == before.uid
             && meta.node.as_deref() == before.node.as_deref()

@@ -1,17 +1,15 @@
 //! Tracks a pod's ResourceClaims from the choice of a node to the pod's binding: holds the devices,
 //! writes the claims, and waits for their binding conditions.
 //!
-//! [`Grants`] are the claims of one pod, with the devices that were chosen for them. These devices
-//! are *held*: they count as allocated from the decision until the watch shows the outcome of the
-//! write, so that they are never chosen twice.
+//! [`Grants`] are the claims of one pod, with the devices that were chosen for them. A chosen
+//! device is *held*: it counts as allocated until the stored claim shows the allocation, so that it
+//! is never chosen twice. A pod goes through these stages:
 //!
-//! A pod goes through these stages. The names in parentheses are fields of [`Claiming`].
-//!
-//! 1. `hold_devices` holds the devices, while the pod may still wait for its volumes (`decided`).
-//! 2. `step_after_volumes` returns the *step*, an asynchronous `Work` item, that writes the claims.
+//! 1. `hold_devices` holds its devices. The pod may still be waiting for its volumes.
+//! 2. `step_after_volumes` returns the asynchronous `Work` that writes the claims.
 //! 3. `allocation_finished` gets the write's result. If the write had revision 17, the devices stay
-//!    held (`written`) until the watch reports a claim at 17 or later (`watched_revision`).
-//! 4. The pod waits for its devices to be ready (`unready`). `check_conditions` then binds it.
+//!    held until the watch reports a claim at revision 17 or later.
+//! 4. The pod waits for its devices to be ready. `check_conditions` then binds it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -158,7 +156,7 @@ impl Scheduler {
         }
     }
 
-    /// Requeues the `wanted` pods among the *parked* ones, which were set aside as unschedulable.
+    /// Requeues the unschedulable (*parked*) pods for which `wanted` returns true.
     fn requeue_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
         for name in self.parked.take_if(wanted) {
             self.queue.requeue(&name, "DeviceChange", now);
@@ -331,7 +329,7 @@ impl Scheduler {
         });
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
-            // The pod may own other claims too. Only one for extended resources gives a UID here.
+            // Of the pod's claims, only the one for its extended resources has a `backed_pod_uid`.
             if backed_pod_uid(&claim) == Some(pod.uid()) {
                 actions.extend(unreserve(&claim, pod.uid()));
                 if claim.metadata.deletion_timestamp.is_none() {

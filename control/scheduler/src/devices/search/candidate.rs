@@ -10,8 +10,8 @@
 //! 2. `matches`: the request's selectors accept the device. This does not depend on other picks.
 //! 3. `fits`: its taints, the claim's constraints, its capacity and its pool's counters allow it.
 //!
-//! A candidate's `published` is the device as its ResourceSlice lists it, and `existing_use` is its
-//! use by claims that are already allocated. Its `picks` are positions in `Search::picks`.
+//! A candidate's `published` is the device as its ResourceSlice lists it. `existing_use` is its use
+//! by claims that are already allocated, and `picks` are the positions of its picks in this search.
 
 use std::ptr;
 

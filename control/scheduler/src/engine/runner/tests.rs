@@ -358,7 +358,8 @@ impl Executor for OffloadedOnly {
         action: Action,
     ) -> Result<Applied, ApiError> {
         if matches!(action, Action::UpdateStatus { .. }) {
-            // Tokio gives a poll on a worker a budget of 128, and blocking work an unlimited one.
+            // Detect a worker by Tokio's cooperative budget, which runs out after 128 calls there.
+            // On a blocking thread it never does.
             let has_budget =
                 || futures::FutureExt::now_or_never(tokio::task::coop::consume_budget()).is_some();
             if !(0..1000).all(|_| has_budget()) {
