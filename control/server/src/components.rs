@@ -4,12 +4,9 @@
 //! A component that fails is restarted, unless it is *essential*: then the server exits. So a loop
 //! that reads API objects is never essential, because one bad object could stop every server.
 //!
-//! A `while_leader` component runs only on the Raft leader, and gets that leader's term as its
-//! `epoch`. A `graceful` component is given time to finish at shutdown, and a `finite` component
-//! may return.
-//!
-//! A component that can restart is defined by its name, its inputs, and the function that runs it.
-//! An `Assembly` holds the server's parts, which are built but not yet started.
+//! A `while_leader` component runs only on the Raft leader, and gets the leader's term as `epoch`.
+//! A `graceful` one gets time to finish at shutdown. A `finite` one may return without being
+//! restarted.
 
 use crate::authority::ca_follower::CaReloader;
 use crate::authority::renewal::PeerCertificate;
@@ -34,8 +31,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The components that need only the store, the API server, and the API server's dialer for
-/// connections to nodes.
+/// The components that need only the store, the API server, and its dialer for connections to
+/// nodes. `server` holds the server's parts, which are built but not yet started.
 pub(crate) fn in_memory(
     server: &Assembly,
     executor: Arc<impl Executor + autoscaling::Api>,
@@ -48,6 +45,7 @@ pub(crate) fn in_memory(
     } = server;
     let store = api.store();
     let quota = QuotaMonitor::new(api.clone(), config, &server.registry)?;
+    // A component that can restart has a name, its inputs, and the function that runs on them.
     Ok(vec![
         Component::essential("raft", quorum::until_store_fails(store.clone())),
         Component::while_leader(

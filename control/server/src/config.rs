@@ -36,11 +36,10 @@ pub struct ServerConfig {
     /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. This
     /// field is used only at the server's first start.
     pub join: Option<Vec<String>>,
-    /// The setting `token`: the token to join with. It may be a *chosen secret*, which is a
-    /// password that the administrator picked instead of a generated token. If the cluster was
-    /// created with that secret, this server also admits other machines that present the secret.
+    /// The setting `token`: a generated token or a password, which this server presents to join. If
+    /// the cluster was created with that password, this server also accepts it from others.
     pub join_token: Option<String>,
-    /// A chosen secret that admits only nodes.
+    /// A password with which nodes, but not servers, may join.
     pub agent_token: Option<String>,
     /// The time between scheduled snapshots; zero disables them. The next two fields say how many are kept, and where.
     pub snapshot_interval: std::time::Duration,
@@ -53,9 +52,8 @@ pub struct ServerConfig {
     pub name: String,
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
-    /// The setting `server-token`: a join token that the administrator picked, as
-    /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. This server accepts it from
-    /// other machines, whereas `join_token` is what it presents. By default, a token is generated.
+    /// The setting `server-token`: the token with which other machines may join, as
+    /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. By default, it is generated.
     pub server_token: Option<String>,
     /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
@@ -130,7 +128,7 @@ pub struct UiConfig {
     pub servers: Option<Check>,
     /// Runs the checks of `caravel doctor` for the web UI.
     pub doctor: Option<Check>,
-    /// Like `doctor`, but it also checks all API objects, whatever the requesting user may list.
+    /// Runs the checks for the admin API. Unlike `doctor`, it also checks all API objects.
     pub diagnosis: Option<Check>,
 }
 
@@ -250,8 +248,7 @@ impl ServerConfig {
             ));
         }
         for (cluster, service) in pods.iter().zip(services.iter()) {
-            // These are prefix lengths: that of one node's pod CIDR, and the shortest and the
-            // longest for the Service CIDR.
+            // The prefix length of a node's pod CIDR, and the limits for that of the Service CIDR.
             let (node_bits, shortest, longest) = match cluster {
                 IpNet::V4(_) => (24, 8, 28),
                 IpNet::V6(_) => (64, 48, 124),

@@ -205,17 +205,16 @@ impl<'a> Datastore<'a> {
         keys_dir: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
-        // A restored cluster gets a higher *generation* number than the original, which shows which
-        // one is newer. If that number were only incremented, two restores of one snapshot would
-        // get the same generation. So the generation is at least the current time in seconds.
+        // A cluster's *generation* number rises with each restore, to show which cluster is newer.
+        // It is at least the current time, so that two restores of one snapshot get different
+        // numbers.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         // The new cluster must not reuse a revision of an earlier cluster.
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::trusted(),
         ));
-        // Ask the restore to return the record with the cluster's settings. After the restore, they
-        // are cached in a file in the new store's directory.
+        // Have the restore return the cluster's settings, so that they can be cached in a file.
         backup.capture.push(Cache::datastore_key());
         let mut store = self.store(name);
         if let Some(keys_dir) = keys_dir {

@@ -55,7 +55,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The wait for another server's clock is short, so that one that is down does not delay the start.
+/// How long to wait for a peer's clock. It is short, because a peer that is down delays the start.
 const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The error for when the store has no CA to issue a peer certificate, and no saved one exists.
 const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
@@ -412,9 +412,8 @@ async fn peer_certificate(
     let is_founder = enrollment.is_none_or(|enrollment| enrollment.founder);
     let authority = match authority::local(store)? {
         Some(authority) => authority,
-        // The replica has no CA, for example because it lost its newest entries in a power failure.
-        // Even the cluster's founder then prefers the saved certificate, because other servers may
-        // have joined and would reject a certificate from a new CA.
+        // A replica can lose its CA in a power failure. Even the founder must then prefer the saved
+        // certificate, because the other servers would reject one from a new CA.
         None => match saved_certificate(etc, enrollment)? {
             Some(tls) => return Ok(tls),
             None if is_founder => authority::load_or_create(store).await?,

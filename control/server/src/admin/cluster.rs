@@ -1,11 +1,9 @@
 //! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens
-//! and key rotations. The leader carries out membership changes. In the names of the protocol's
-//! messages, *sealing* means encryption at rest.
+//! and key rotations. The leader carries out membership changes.
 //!
-//! Most methods only delegate to another module. Those that report on the cluster first get each
-//! server's progress from the leader (`replication`). They then combine it with this server's own
-//! state into a [`View`], which has the members, the leader and the alarms. A watch of events
-//! builds such a view every [`POLL_INTERVAL`], and sends the differences from the previous view.
+//! Most methods only delegate to another module. Those that report on the cluster build a [`View`]:
+//! the members, the leader and the alarms at one moment. A watch of events builds a view every
+//! [`POLL_INTERVAL`], and sends the differences from the previous one.
 
 mod diagnosis;
 mod events;
@@ -522,8 +520,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(DeleteJoinTokenResponse {}))
     }
 
-    /// Reports the cluster's current encryption key, the key that a rotation is distributing (or
-    /// 0), and the keys of each member.
+    /// Reports on encryption at rest, which the protocol calls *sealing*: the cluster's current
+    /// key, the key that a rotation is distributing (or 0), and the keys of each member.
     async fn sealing(
         &self,
         _: Request<SealingRequest>,

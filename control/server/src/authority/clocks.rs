@@ -3,10 +3,7 @@
 //! example, if the other two servers show 09:00 and this machine shows 17:00, the process uses
 //! 09:00, and shows a warning. The machine's clock is never changed.
 //!
-//! `clock::machine()` is the machine's own clock, and `clock::trusted()` is the time in use. A clock
-//! is *not set* if it shows an impossibly early date, as on a machine without a real-time clock.
-//! The servers also exchange their *signing time*: the latest time that a server has seen, with
-//! which it dates the certificates that it signs.
+//! `clock::machine()` is the machine's own clock, and `clock::trusted()` is the time in use.
 
 mod median;
 
@@ -41,12 +38,12 @@ enum Cause {
     Unexplained,
 }
 
-/// Whether any other server had a clock that is set, at the last comparison. `PerHost` gives each
-/// simulated host its own value.
+/// Whether any other server's clock showed a plausible date at the last comparison. `PerHost` gives
+/// each simulated host its own value.
 static PEER_HAS_DATE: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 
-/// Whether this server or another has a clock that is set. If none has, the time in use is only the
-/// latest signing time, which may be months old.
+/// Whether any server's clock shows a plausible date, and not, say, 1970 for lack of a real-time
+/// clock. If none does, the time in use is the latest one seen, which may be months old.
 pub(crate) fn knows_date() -> bool {
     !signing_time::is_impossible(clock::machine()) || PEER_HAS_DATE.load(Ordering::Relaxed)
 }
@@ -54,6 +51,7 @@ pub(crate) fn knows_date() -> bool {
 /// The times that another server has reported. A `Reading` keeps advancing after it is taken.
 struct PeerTimes {
     machine: Reading,
+    /// The latest time that the server has seen, with which it dates the certificates it signs.
     signing_time: Reading,
 }
 
@@ -205,8 +203,7 @@ fn adopt(peers: &[Clock], servers: usize) {
         signing_time: signing_time::now(),
     };
     let time = median::time(own, peers, clock::trusted());
-    // From now on, `clock::trusted()` returns the machine's clock while that is close to this time,
-    // and otherwise this time, which keeps advancing.
+    // From now on, `clock::trusted()` follows this time if the machine's clock is far from it.
     clock::set_expected(time);
     let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);

@@ -6,8 +6,6 @@
 //!
 //! Both steps first call `observe`, which finds the progress ([`State`]) of each server and node
 //! ([`CaHolder`]). `may_start` or `may_finish` then refuses the step if one of them is not ready.
-//!
-//! A *stock kubelet* is upstream's kubelet on a node that does not run Caravel.
 
 use super::{KEY, encoded, stored};
 use caravel_api::storage::annotation;
@@ -161,8 +159,8 @@ fn progress(trusted: &[String], wanted: &[String]) -> State {
 }
 
 /// The progress of a node in a cluster whose CA was rotated. It is read from the annotation that
-/// lists the CAs that the node trusts. A Caravel node sets the annotation itself. For a stock
-/// kubelet, the administrator sets it.
+/// lists the CAs that the node trusts. A Caravel node sets the annotation itself. For a node that
+/// runs upstream's (*stock*) kubelet, the administrator sets it.
 fn node_state(node: &Node, wanted: &[String]) -> State {
     let trusted = annotation(&node.metadata, TRUSTED_CAS).unwrap_or_default();
     let trusted = Vec::from_iter(trusted.split(',').map(str::to_owned));
@@ -318,6 +316,7 @@ mod tests {
             ("old", Current, OldCertificates, false, false, Some("nodes")),
             ("old", Current, MustRejoin, false, false, Some("cas=new")),
             ("old", Current, Current, true, false, Some("your own")),
+            // `force` overrides the checks of the nodes and the caller, but not of the servers.
             ("old", Current, OldCertificates, true, true, None),
             ("old", Unreachable, Current, false, true, Some("servers")),
             (

@@ -1,9 +1,8 @@
 //! Decides which of a server's local snapshots are deleted, and deletes them.
 //!
-//! A snapshot is *proven* if a trial restore of it into a scratch directory succeeded. When a new
-//! snapshot is proven, older snapshots beyond the retention count are deleted, so the newest proven
-//! snapshot always stays. When a new snapshot is not proven, the only snapshots that are deleted
-//! are earlier ones whose trial failed.
+//! A snapshot is *proven* if a trial restore of it into a scratch directory succeeded. Older
+//! snapshots beyond the retention count are deleted only when a new snapshot is proven, so the
+//! newest proven one always stays. Earlier snapshots whose trial failed are always deleted.
 
 use super::{BackupFile, Proof, file_name, list, proof};
 use anyhow::{Context as _, Result};
@@ -141,8 +140,8 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_this_servers_scheduled_snapshots_in_revision_order() {
-        // The columns: the cluster, the ID of the scheduling server, the creation time, the
-        // revision.
+        // The columns are the cluster, the scheduling server, the creation time and the revision.
+        // Retention applies only to the first three. The third has the lowest revision of these.
         let heads = [
             ("c", Some(1), 1, 30),
             ("c", Some(1), 2, 40),

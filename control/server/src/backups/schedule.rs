@@ -1,12 +1,10 @@
 //! Saves a snapshot of the datastore every `snapshot-interval`, tests it, deletes old snapshots,
 //! and reports what failed.
 //!
-//! The test is a *trial restore*: the snapshot is restored into a scratch directory, and the result
-//! is opened. A snapshot that passes is *proven*, and a [`Proof`] is the recorded outcome. Older
-//! snapshots that may be good are deleted only after a newer snapshot has been proven.
+//! The test is a *trial restore* into a scratch directory. A snapshot that passes it is *proven*.
+//! Older snapshots that may be good are deleted only after a newer one has been proven.
 //!
-//! [`follow`] runs two loops. `keep_saving` calls `save` at each interval, and publishes the new
-//! snapshot on a channel. If there is an S3 bucket, `upload::follow` uploads what is published.
+//! If there is an S3 bucket, a second loop uploads each new snapshot.
 
 use super::upload::{self, Saved};
 use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
@@ -72,9 +70,8 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
     let search = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
     let mut earlier = search.await.unwrap_or_default();
-    // The newest snapshot from before this restart may not be uploaded yet. A snapshot's name in
-    // the bucket says whether it is proven, so an unchecked snapshot needs its trial restore before
-    // the upload.
+    // The newest snapshot from before this restart may not be uploaded yet. Its name in the bucket
+    // says whether it is proven, so test it first.
     if let Some(earlier) = &mut earlier
         && earlier.proof == Proof::Unchecked
         && schedule.bucket.is_some()
@@ -113,9 +110,8 @@ impl Schedule {
     /// Saves snapshots for ever, and publishes each in `newest`. The first snapshot is saved after
     /// a tenth of the interval, so that a server that restarts often still saves snapshots.
     async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
-        // A `Warning` is shown to operators for as long as it is in `warnings`. Each attempt to
-        // save clears that list. Until the first attempt, the list reports a failed trial from
-        // before this restart, if there was one.
+        // Operators see a `Warning` while it is in `warnings`. Until the first save, that list
+        // reports a failed trial from before this restart.
         let earlier_failure = newest.borrow().as_ref().and_then(unproven_message);
         let mut warnings = Vec::from_iter(earlier_failure.map(unproven_warning));
         let mut wait = self.interval / 10;
@@ -188,7 +184,7 @@ impl Schedule {
                 out.commit()
             };
             write().with_context(|| format!("write {}", file.display()))?;
-            // This is step 2.
+            // Delete only the earlier snapshots whose trial failed.
             let is_proven = false;
             apply_early_retention(is_proven)
         })
@@ -250,8 +246,7 @@ fn run_and_record_trial(
         verify::run_trial_restore(file, backup, scratch_parents, &mut may_continue)
     });
     let proof = match verified {
-        // `unproven` has a reason if no trial was possible, for example for lack of disk
-        // space.
+        // `unproven` has a reason if no trial was possible, such as a lack of disk space.
         Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),
         // A shutdown says nothing about the snapshot, so withdraw the recorded failure.
         Err(_) if stopped.is_cancelled() => Proof::Unchecked,

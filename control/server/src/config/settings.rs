@@ -1,7 +1,8 @@
 //! Cluster-wide settings, which are stored once and inherited by every server (ADR 70).
 //!
-//! A server changes a stored value only by an *edit*: its flags, environment or file give a value
-//! that differs from the one given at its last start. A starting server takes two steps:
+//! A server's own configuration (flags, environment and file) is *given* to it. A given value that
+//! has changed since the server's last start is an *edit*. Only an edit changes the stored value.
+//! A starting server takes two steps:
 //!
 //! 1. [`ServerConfig::inheriting`] applies the edits to the [`Cache`], a file with a copy of the
 //!    stored values. Some settings, such as the election timeout, are needed before there is a
@@ -9,8 +10,7 @@
 //! 2. Once there is a quorum, [`reconcile`] writes the edits to the stored [`Record`], and takes
 //!    the cluster's current values from that record.
 //!
-//! Three sets of values occur below. `given` has those in this server's flags, environment or file,
-//! `values` in the cache or record has the cluster's, and `running` has those that the server uses.
+//! Below, `values` are the cluster's stored values, and `running` are those that this server uses.
 
 pub(crate) mod cache;
 pub(crate) mod drift;
@@ -91,9 +91,8 @@ impl ServerConfig {
         Ok(inherited.unwrap_or(self))
     }
 
-    /// Nodes learn the setting `pod-encryption` from an annotation, and this returns the
-    /// annotation's value. It is `None` if this server was not given the setting, because such a
-    /// server does not write the annotation.
+    /// The value of the annotation from which nodes learn the setting `pod-encryption`. It is
+    /// `None` if this server was not given the setting, and so does not write the annotation.
     pub(crate) fn pod_encryption(&self) -> Option<String> {
         let is_given = self.settings.given.contains_key(POD_ENCRYPTION);
         is_given.then(|| self.cluster.encryption_annotation())

@@ -177,7 +177,8 @@ impl Executor for ApiExecutor {
                     name: String::new(),
                 });
             }
-            // Cleans up the objects that extension API servers store.
+            // Cleans up in extension API servers: deletes a namespace's objects (`Empty`), removes
+            // an owner reference (`Orphan`), or deletes objects whose owners are gone (`Collect`).
             Action::Extensions(operation) => {
                 match operation {
                     Operation::Empty { namespace } => {

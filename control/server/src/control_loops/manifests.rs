@@ -33,8 +33,8 @@ const IDLE_POLL: Duration = Duration::from_secs(5);
 /// Pruning waits until two scans in a row find the same files. If the directory keeps changing for
 /// this many scans, pruning goes ahead anyway.
 const MAX_UNSETTLED_SCANS: u32 = 30;
-/// How long a file must stay unchanged before it is pruned. A half-written file may be valid YAML
-/// that lacks some of its objects.
+/// How long a file must stay unchanged before the objects removed from it are pruned. A
+/// half-written file may be valid YAML that lacks some of its objects.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::new(POLL, Duration::from_secs(60));
 /// The number of failed attempts after which a transient failure is reported.

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The percentage of the quota at which a warning is raised. No write is refused below 80 %.
 const WARN_PERCENT: u64 = 60;
 
-/// One server's quota. A server of release 0.4.0 has none.
+/// One server's quota, as it is stored in the datastore. A server of release 0.4.0 has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Record {
     bytes: u64,
@@ -76,9 +76,8 @@ impl Record {
             bytes: (baseline / 2 * 3).clamp(min, max),
             baseline,
         };
-        // `was_bypassed` means that the usage is over 10 % more than the limit admits, as happens
-        // after a release without the quota has run. It ignores the number of servers, which is
-        // given as 1.
+        // A record is current unless the range has changed, or the usage is over 10 % too high,
+        // as after running a release without the quota. The 1, a number of servers, is ignored.
         let is_current = |stored: &Self| {
             let fits_range = *stored == with_baseline(stored.baseline);
             fits_range && !stored.limit(1).was_bypassed(used)

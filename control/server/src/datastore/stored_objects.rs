@@ -1,10 +1,9 @@
 //! Lists and deletes the objects of a stopped server, even if they do not fit in its memory
 //! (ADR 73).
 //!
-//! Editing one server's datastore would make it diverge from those of the other servers.
-//! A deletion is therefore a *cluster reset* (ADR 50): it writes a new datastore without the
-//! objects, for a new cluster whose only member is this server. A [`Survivor`] holds the contents
-//! that are copied to the new datastore, and the IDs of the `others` in the old cluster.
+//! Editing one server's datastore would make it diverge from the others. A deletion is therefore a
+//! *cluster reset* (ADR 50): it writes a new datastore without the objects, for a new cluster whose
+//! only member is this server.
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -109,6 +108,7 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
         "this cluster has other servers. If a majority can run, delete the objects with kubectl. Otherwise stop all servers and add \
          --cluster-reset: this one becomes the only member, and the others must join again"
     );
+    // Also delete the node ports and cluster IPs of the deleted Services.
     let services = keys().filter(|key| key.starts_with(SERVICES));
     let services: BTreeSet<_> = services.map(Key::object).collect();
     survivor.remove(|entry| allocated_to(entry).is_some_and(|service| services.contains(&service)));
@@ -121,8 +121,8 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
     })
 }
 
-/// Reads the datastore without the objects in `ranges`. Also returns the keys and sizes of the
-/// objects that were left out.
+/// Reads the datastore's contents (a [`Survivor`]) without the objects in `ranges`. Also returns
+/// the keys and sizes of the objects that were left out.
 fn read_without(
     datastore: &Datastore<'_>,
     ranges: Vec<KeyRange>,

@@ -96,9 +96,8 @@ impl JoinService {
         living.into_iter().map(|member| member.api_url).collect()
     }
 
-    /// The user and the validity of the caller's certificate, if that certificate belongs to `node`
-    /// and a trusted CA signed it. The certificate may have expired. The TLS handshake has proved
-    /// that the caller has the private key.
+    /// Reads the caller's certificate, even an expired one, if it belongs to `node` and a trusted
+    /// CA signed it. The TLS handshake has proved that the caller has the private key.
     fn node_certificate(
         &self,
         connection: &Connection,
@@ -198,9 +197,8 @@ impl JoinService {
                 .iter()
                 .filter_map(|name| name.parse::<IpAddr>().ok()),
         );
-        // `servers` has the addresses that certainly belong to a server. `aliases` has the IPs
-        // among the TLS SANs, which may belong to a router in front of the servers. An alias is
-        // added to `servers` if the request comes from that IP and this machine has that IP.
+        // An IP among the TLS SANs (`aliases`) may belong to a router in front of the servers.
+        // Count the caller's IP as a server's own only if this machine really has it.
         let from = from.map(|from| from.to_canonical());
         if let Some(from) = from
             && aliases.contains(&from)
@@ -291,12 +289,11 @@ impl JoinService {
         };
         let local = self.store.snapshot();
         let check = || is_valid(&local).then_some(());
-        // Rate-limit guesses only for a secret that a person picked. The only stored token that a
-        // person picks is `server-token`, which alone has `Scope::Any`. All others are random.
+        // Only a secret that a person picked can be guessed. Among the stored tokens, that is only
+        // `server-token`, which is recognized by its `Scope::Any`.
         let is_chosen = id == CHOSEN_ID
             || stored_token(&local, id).is_some_and(|token| token.scope == Scope::Any);
-        // `is_weak` checks whether the text that the caller sent is short. Only such attempts are
-        // limited, because a long text can match only a long secret, which cannot be guessed.
+        // A long guess can match only a long secret, so only short guesses are rate-limited.
         let is_limited = is_chosen && is_weak(secret);
         if self.check_rate_limited(from, is_limited, check)?.is_none() {
             return Ok(None);
@@ -435,8 +432,8 @@ impl Join for JoinService {
         if renews {
             let holder = Caller {
                 expired: expired_validity,
-                // `may_renew` detects a cloned machine by its different address. A clone has the
-                // same external addresses, so pass only the node's own address, which comes first.
+                // Pass only the first address, which is the machine's own. A cloned machine differs
+                // in that address, but may have the same external ones.
                 addresses: addresses.get(..1).unwrap_or_default(),
                 boot_id: &request.boot_id,
             };

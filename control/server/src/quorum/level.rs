@@ -1,10 +1,9 @@
 //! Raises the cluster's feature *level*, the version of the Raft log's entry formats
 //! (`control/store/src/replication/level.rs`). The leader raises it once every member supports a higher one.
 //!
-//! The *roster*, the datastore's record of the servers, has the level that each server supported
-//! at its last start. Even if all those levels are higher than the cluster's, the leader queries
-//! each member, because a member may have been downgraded since. An unreachable member blocks the
-//! raise.
+//! The leader first checks the *roster*, where each server records its supported level when it
+//! starts. Then it queries each member, which may have been downgraded since. An unreachable member
+//! blocks the raise.
 //!
 //! ```text
 //! level 1, members support 2, 2, 1    stays at 1

@@ -153,8 +153,7 @@ pub fn check(config: &ServerConfig) -> Result<()> {
     let address = config.listen.ip();
     std::net::UdpSocket::bind((address, 0))
         .with_context(|| format!("cannot listen on bind-address {address}"))?;
-    // Unless `server-token` is a bare secret, check its syntax, with a placeholder for the CA's
-    // hash.
+    // Check the syntax of `server-token`, unless it is a plain password. The CA's hash is a dummy.
     if let Some(token) = server_token::with_id(config) {
         server_token::parse(token, &"0".repeat(64))?;
     }

@@ -30,8 +30,7 @@ pub(super) async fn report(
     may_list: MayList,
 ) -> Result<Value, ApiError> {
     let voters = voters(store);
-    // The prediction runs on a blocking thread, after any other diagnosis has finished. `None`
-    // means that it covers all namespaces.
+    // Diagnoses run one at a time, queued by namespace. This one has no namespace.
     let report = problems.run_throttled(store, None, move |snapshot| {
         let started = Instant::now();
         let request = Request {

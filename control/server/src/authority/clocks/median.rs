@@ -43,9 +43,8 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
     match nearest {
         Some(time) if agree(*time, own.machine) => own.machine,
         Some(time) => *time,
-        // No clock is set, so take the maximum of `signing_time`. Ignore the times that agree with this
-        // server's. Otherwise the servers would keep adopting each other's measurement errors, and
-        // their time would drift ahead.
+        // No clock is set, so take the latest `signing_time`. Ignore those close to this server's,
+        // or the servers would drift ahead by adopting each other's measurement errors.
         None => all()
             .map(|clock| clock.signing_time)
             .filter(|signing_time| !agree(*signing_time, own.signing_time))
@@ -53,9 +52,9 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
     }
 }
 
-/// Whether a majority of all `servers` confirms `time`. A peer confirms it if the peer's clock
-/// shows that time and has never shown a later time. This server may then lower its own `signing_time`.
-/// This server counts in `servers`, but does not confirm: of three servers, both peers must.
+/// Whether enough peers show `time`, and have never seen a later time. This server may then set its
+/// `signing_time` back. The peers alone must be a majority of all `servers`: with three servers,
+/// both peers must confirm.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
     let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.signing_time, time);
     peers.iter().filter(confirms).count() > servers / 2

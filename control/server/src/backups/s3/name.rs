@@ -94,9 +94,8 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
     let (same_kind, other_kind): (Vec<_>, Vec<_>) = names
         .into_iter()
         .partition(|name| name.is_unproven == newest.is_unproven);
-    // A restarted server may have lost its latest snapshot file, and so uploads an older one as
-    // `newest`. With a `keep` of 1, that upload would delete the snapshot with the latest data from
-    // the bucket. So the highest revision is kept too.
+    // The highest revision must stay, even with a `keep` of 1. `newest` can have a lower one,
+    // because a restarted server that has lost its latest snapshot file uploads an older one.
     let has_higher_revision = same_kind
         .last()
         .is_some_and(|name| name.revision > newest.revision);
@@ -137,6 +136,7 @@ mod tests {
             ("scheduled-c-s-1-30-1", 3, &[][..]),
             ("scheduled-c-s-1-30-1", 2, &[9]),
             ("scheduled-c-s-1-30-1", 0, &[]),
+            // `newest` stays although its time is the earliest.
             ("scheduled-c-s-1-9-1", 1, &[10, 30]),
             ("on-demand-c-2-2", 1, &[]),
         ] {

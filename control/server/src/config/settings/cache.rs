@@ -53,10 +53,9 @@ impl Cache {
         crate::quorum::enrollment::write(&store_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Returns the cached values with this server's edits applied. An *edit* is a difference
-    /// between the server's current configuration, `given`, and its recorded configuration,
-    /// `self.given`. An edit applies even before the cluster has stored it, because the cluster may
-    /// need the edit to reach a quorum at all, as with a longer election timeout.
+    /// Returns the cached values, with the changes that were made to this server's configuration
+    /// since the cluster recorded it. `given` is the configuration now. The changes apply at once,
+    /// because the cluster may need one, such as a longer election timeout, to reach a quorum.
     pub fn edited(&self, given: &Values) -> Values {
         merge::edited(&self.values, &self.given, given)
     }

@@ -76,9 +76,8 @@ impl SettingsWatcher {
         let snapshot = self.store.snapshot();
         let mut stored_record = Record::load(&snapshot)?;
         let members = record::members(&snapshot)?;
-        // Each server stores a report of its given settings. Ignore the reports of servers that
-        // have left the cluster. `members` lists each current server by its incarnation, which is
-        // the random ID of its data directory.
+        // Each server reports its given settings under its incarnation, the ID of its data
+        // directory. Ignore the reports of servers that have left the cluster.
         stored_record
             .servers
             .retain(|report| members.contains(&report.incarnation));

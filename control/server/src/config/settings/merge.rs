@@ -47,8 +47,8 @@ pub(super) fn merge(stored: &Record, mut own: Report, members: &[u64], usage: &U
         }
         prefer_other_servers(values, &mut running, &own.given, &record.servers);
         changes = store_changes(values, &running);
-        // An upgraded cluster may have no stored `cluster-domain`. If this server is given the
-        // default domain, `store_changes` has seen no change, so store the domain now.
+        // An upgraded cluster may have no stored `cluster-domain`. Store an accepted domain even if
+        // it is the default, which `store_changes` does not see as a change.
         if let Some(domain) = own.given.get(DOMAIN)
             && running.get(DOMAIN) == Some(domain)
         {
@@ -81,8 +81,7 @@ pub(super) fn merge(stored: &Record, mut own: Report, members: &[u64], usage: &U
     }
 }
 
-/// Returns the settings against which the starting server's report, `own`, is compared to find its
-/// edits.
+/// Returns the settings that the starting server (`own`) was given at its last start.
 fn given_at_last_start(stored: &Record, own: &Report, members: &[u64]) -> Values {
     let mut previous = match stored.report(own.incarnation) {
         Some(report) => report.given.clone(),
@@ -92,9 +91,8 @@ fn given_at_last_start(stored: &Record, own: &Report, members: &[u64]) -> Values
         // This is a server's first start after joining, at which nothing counts as an edit.
         None => own.given.clone(),
     };
-    // Earlier releases left the defaults for nodes (`Kind::Node`) out of a server's report. At the
-    // first start after an upgrade, these settings must not count as edits. Otherwise, values that
-    // were meant for this server's own node would reach all nodes.
+    // In earlier releases, a `Kind::Node` setting applied only to the server's own node, and was
+    // not reported. It must not count as an edit after the upgrade, or it would reach all nodes.
     let is_own_report_from_earlier_release =
         |report: &Report| report.name == own.name && !report.has_node_settings;
     if stored
@@ -111,8 +109,8 @@ fn given_at_last_start(stored: &Record, own: &Report, members: &[u64]) -> Values
     previous
 }
 
-/// For each setting that the starting server has removed, puts another server's value into
-/// `running` in place of the default.
+/// If the starting server has removed a setting that another server is still given, replaces the
+/// default in `running` by that server's value.
 fn prefer_other_servers(values: &Values, running: &mut Values, given: &Values, others: &[Report]) {
     // `inherited` yields every setting that servers take from the cluster's values.
     for setting in table::inherited() {
@@ -142,9 +140,8 @@ fn store_changes(values: &mut Values, running: &Values) -> Vec<String> {
     changes
 }
 
-/// Chooses the value after one server has removed the setting `name` from its configuration. The
-/// value stays at `current` if another server is given `current`. Otherwise it comes from the
-/// oldest server that is given the setting. `None` means that no server is given it.
+/// Chooses among the values that `others` are given for the setting `name`: `current` if one of
+/// them has it, and otherwise the oldest server's value.
 fn after_removal<'a>(others: &'a [Report], name: &str, current: &str) -> Option<&'a String> {
     let given = || others.iter().filter_map(|report| report.given.get(name));
     let unchanged = given().find(|value| *value == current);
@@ -160,9 +157,8 @@ pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Valu
         match (previous.get(setting.name), given.get(setting.name)) {
             // The server has added or changed the setting.
             (old, Some(new)) if old != Some(new) => setting.set(&mut result, new.clone()),
-            // The server has removed the setting. Some settings then return to their default. But
-            // if the cluster has another value by now, this server's value was not in use, and
-            // removing it changes nothing.
+            // The server has removed the setting, and the cluster was using this server's value.
+            // Only some kinds of setting then return to their default (`resets`).
             (Some(old), None) if setting.resets() && *old == setting.value(values) => {
                 setting.set(&mut result, setting.default());
             }

@@ -70,9 +70,9 @@ impl Usage {
             && (is_same(DOMAIN) || self.allows_domain(new))
     }
 
-    /// The domain may change only while there are no pods. While there are nodes, it also may not
-    /// change back to the default, because those nodes would ignore the change. They cannot tell
-    /// it from the default that a server without a stored domain sends.
+    /// The domain may change only while there are no pods. A change back to `cluster.local` also
+    /// requires that there are no nodes. Nodes ignore that value, because a server sends it too if
+    /// the cluster has no stored domain.
     fn allows_domain(&self, new: &Values) -> bool {
         let is_default = new.get(DOMAIN).is_some_and(|name| name == "cluster.local");
         !self.has_pods && (self.nodes.is_empty() || !is_default)

@@ -70,13 +70,11 @@ impl Record {
             .find(|report| report.incarnation == incarnation)
     }
 
-    /// Returns the settings that the server `name` had before the datastore was restored from a
-    /// backup. `given` has the server's settings now. Differences between the two count as edits,
-    /// which change the cluster's values.
+    /// Returns the settings that a restored backup has for the server `name`. The caller compares
+    /// them with the server's current settings, `given`, to find what was edited since.
     ///
-    /// Settings that `given` lacks are left out, so that they do not count as removed. The reason
-    /// is that the backup may have been restored on a new machine, without the old configuration
-    /// file.
+    /// A setting that `given` lacks is left out, so that it does not count as removed. The backup
+    /// may have been restored on a new machine, without the old configuration file.
     pub(super) fn before_restore(&self, name: &str, given: &Values) -> Values {
         let namesake = self.servers.iter().find(|report| report.name == name);
         let mut before = namesake
@@ -87,7 +85,7 @@ impl Record {
     }
 }
 
-/// The incarnations of the current members, the oldest first.
+/// Returns the [`Report::incarnation`] of each current member, the oldest first.
 pub(super) fn members(snapshot: &Snapshot) -> Result<Vec<u64>, RosterError> {
     let members = roster::living(snapshot)?;
     Ok(members.iter().map(|member| member.incarnation).collect())

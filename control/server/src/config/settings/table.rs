@@ -137,8 +137,8 @@ fn verbatim(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Returns `text`, or `default` if `text` is empty. `default` must equal the flag's own default. A
-/// server without OIDC or ACME reports an empty value, which must compare equal to that default.
+/// Returns `text`, or `default` if `text` is empty. A server without OIDC or ACME reports an empty
+/// text, which must not count as a difference. `default` must equal the flag's own default.
 fn or_default(text: &str, default: &str) -> String {
     if text.is_empty() { default } else { text }.to_owned()
 }

@@ -1,11 +1,7 @@
 //! Tests how server starts and joins change the cluster-wide settings.
 //!
-//! The tests use three sets of values. *Given* values come from a server's own configuration file.
-//! *Stored* values are the cluster's, and are kept in a `Record`. *Running* values are those that a
-//! server ends up using. An *edit* is a change of a server's given values since its last start.
-//!
-//! A *fixed* setting, such as a CIDR, may change only if the existing objects allow the change. A
-//! `Usage` describes those objects.
+//! A server is *given* values by its own configuration file. The cluster's values are *stored* in a
+//! `Record`, and the *running* values are those that the server ends up using.
 
 use super::network::{Usage, node_config};
 use super::*;
@@ -29,6 +25,7 @@ fn with_defaults(text: &str) -> Values {
     table::with_defaults(&values(text))
 }
 
+/// The cluster's existing nodes, Services and pods.
 fn usage() -> Usage {
     Usage {
         nodes: vec![("n".into(), "10.52.1.0/24".parse().unwrap())],
@@ -84,6 +81,7 @@ fn config(given: &str, running: &str) -> ServerConfig {
     }
 }
 
+/// An *edit* is a change of a server's given values since its last start.
 #[test]
 fn only_an_edit_changes_the_cluster() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
@@ -134,6 +132,7 @@ const CUSTOM_CIDR: &str = "cluster-cidr=10.52.0.0/16";
 const DUAL_STACK: &str =
     "cluster-cidr=10.52.0.0/16,fd00:42::/56 service-cidr=10.43.0.0/16,fd00:43::/112";
 
+/// A *fixed* setting is one that existing objects depend on, such as a CIDR.
 #[test]
 fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
     for (given, is_accepted) in [
@@ -155,8 +154,8 @@ fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
         let expected = with_defaults(if is_accepted { given } else { CUSTOM_CIDR });
         assert_eq!(start_only_server(&mut record, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
-        // Without nodes, Services and pods, every change is accepted. A row without `cluster-cidr`
-        // keeps `CUSTOM_CIDR`, because a fixed setting never returns to its default by itself.
+        // Without nodes, Services and pods, every change is accepted. A row that omits
+        // `cluster-cidr` keeps `CUSTOM_CIDR`.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
         assert_eq!(
             emptied.running,
@@ -240,12 +239,13 @@ fn an_edit_is_checked_against_the_inherited_settings() {
 #[test]
 fn a_restored_server_inherits_unless_its_file_was_edited() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
-    // At the time of the snapshot, server 1 was given `old`, and server 2 had changed the cluster
-    // to `new`. Each row restores it on one server. Server 1 was already given `old`, so it
-    // inherits `new`. Servers 2 and 3 were not, so for them `old` is an edit.
+    // When the snapshot was taken, server 1 was given `old`, and server 2 had changed the cluster
+    // to `new`. Each row restores the snapshot on one server: 12 is server 2 after the restore.
     for (server, given, expected) in [
         (12, "", new),
+        // Server 1 was already given `old`, so this is not an edit.
         (11, old, new),
+        // Servers 2 and 3 were not given `old` before, so for them it is an edit.
         (12, old, old),
         (13, old, old),
     ] {
@@ -333,8 +333,8 @@ fn a_default_or_another_order_is_not_a_difference() {
 
 #[test]
 fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() {
-    // `own` is the node's pod range. `expected` is the cluster CIDR that the node must switch to,
-    // which it does only if the settings that it is sent are `authoritative`.
+    // `own` is the node's pod range. `expected` is the cluster CIDR that the node must switch to. A
+    // node switches only if the settings are marked `authoritative`.
     for (stored, own, expected) in [
         (CUSTOM_CIDR, "10.52.1.0/24", Some("10.52.0.0/16")),
         (CUSTOM_CIDR, "10.42.1.0/24", None),
@@ -352,8 +352,8 @@ fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() 
 fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade() {
     let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
     let mut record = new_cluster("");
-    // Simulate the report of an earlier release, which omitted the settings that nodes inherit.
-    // A value that is given at the upgrade was meant for the server's own node, and is not an edit.
+    // Simulate an upgrade from a release in which these settings applied only to the server's own
+    // node. The value that is given at the upgrade must not spread to the other nodes.
     record.servers[0].has_node_settings = false;
     for (why, given, inherited) in [
         ("upgraded", cni, ""),

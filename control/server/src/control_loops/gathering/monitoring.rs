@@ -46,12 +46,11 @@ impl Monitoring {
         }
     }
 
-    /// Updates the nodes' scrape targets, and reports the *findings*: the fields of monitors that
-    /// are ignored, and the endpoints that are `skipped`, that is, not scraped.
+    /// Updates the nodes' scrape targets, and reports the problems (`findings`). A finding is
+    /// either an endpoint that is not scraped (`skipped`), or a monitor's field that is ignored.
     pub async fn refresh(&mut self) {
         let _stall_guard = caravel_supervisor::busy();
-        // The adapter uses no nodes if it reads its metrics from an external Prometheus, which
-        // handles the monitors itself.
+        // `nodes` is `None` if an external Prometheus does the scraping, and so handles monitors.
         let Some(nodes) = self.adapter.nodes() else {
             return;
         };

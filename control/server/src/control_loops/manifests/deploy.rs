@@ -1,9 +1,9 @@
 //! Applies the objects of one file in a server's `manifests` directory, and later deletes the
 //! objects that were removed from the file.
 //!
-//! Each server has its own copy of the file. The file's *inventory* in the datastore lists the
-//! file's objects, and has the checksum of the copy that is *in force*. That is normally the copy
-//! that was edited last. A server whose copy is not in force is *superseded*, and changes nothing.
+//! Each server has its own copy of the file, but only one copy is *in force*, normally the one that
+//! was edited last. A server with a different copy changes nothing. The file's *inventory* in the
+//! datastore has the checksum of the copy in force, and lists the file's objects.
 
 use super::inventory::{self, Inventory};
 use super::parse::{self, Object, Reference};

@@ -42,15 +42,14 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Records a server's copy of the file. The copy is put in force if it was edited, if it is new
-    /// to the cluster, or if no server has the version that is in force now. So a restart, a retry
-    /// or a new server with an old copy never undoes a newer version.
+    /// Records a server's copy of the file, and decides whether that copy is put in force. A
+    /// restart, a retry or a new server with an old copy must not undo a newer version.
     ///
     /// Objects that the copy no longer contains are deleted only if it was edited.
     pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
         let previous = self.servers.insert(server.into(), checksum.into());
         let is_edited = previous.as_ref().is_some_and(|known| known != checksum);
-        // This is the server's first copy, and its content has not been replaced before.
+        // This is the server's first copy, and it is not one of the superseded versions.
         let is_new = previous.is_none() && !self.superseded.iter().any(|known| known == checksum);
         // No server has the version in force any more, for example because its server has left.
         let is_orphaned = !self.servers.values().any(|known| *known == self.checksum);

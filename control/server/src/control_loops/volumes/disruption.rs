@@ -21,7 +21,7 @@ pub(super) struct Disruption {
     pub claim: ObjectName,
     pods: BTreeSet<String>,
     /// `KIND/NAME` of the pods' workloads and budgets.
-    groups: BTreeSet<String>,
+    workloads_and_budgets: BTreeSet<String>,
     pub shortfall: Option<Shortfall>,
 }
 
@@ -50,12 +50,12 @@ impl Disruption {
         let mut paused_by_budget = BTreeMap::<ObjectName, i32>::new();
         for (pod, summary) in pods.take(MAX_PODS) {
             disruption.pods.insert(pod.name.clone());
-            disruption.groups.extend(workload(pod));
+            disruption.workloads_and_budgets.extend(workload(pod));
             replicas = replicas.max(wanted_replicas(cluster, pod).unwrap_or(0));
             let budgets = selecting::<PodDisruptionBudget>(cluster, pod);
             for budget in budgets.into_iter().take(MAX_BUDGETS) {
                 disruption
-                    .groups
+                    .workloads_and_budgets
                     .insert(format!("PodDisruptionBudget/{}", budget.name));
                 if summary.is_ready && !pod.is_terminating() {
                     *paused_by_budget.entry(budget).or_default() += 1;
@@ -65,8 +65,8 @@ impl Disruption {
         let shortfalls = paused_by_budget
             .into_iter()
             .filter_map(|(name, paused)| find_shortfall(cluster, name, paused, replicas));
-        // Only one shortfall is kept. A temporary one is preferred (`false` sorts first), because
-        // the backup can wait for it to end.
+        // Keep one shortfall, and prefer a temporary one (`false` sorts first), because the backup
+        // waits only for a temporary shortfall.
         disruption.shortfall = shortfalls.min_by_key(|shortfall| shortfall.is_permanent);
         disruption
     }
@@ -76,7 +76,9 @@ impl Disruption {
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.claim.namespace == other.claim.namespace
             && self.pods != other.pods
-            && !self.groups.is_disjoint(&other.groups)
+            && !self
+                .workloads_and_budgets
+                .is_disjoint(&other.workloads_and_budgets)
     }
 }
 
@@ -125,10 +127,9 @@ fn find_shortfall(
     if allowed.is_some_and(|allowed| allowed >= paused) {
         return None;
     }
-    // Compute how many disruptions would be allowed if all pods were ready. With an integer
-    // `minAvailable`, `expectedPods` counts only the pods that exist. While a pod is being
-    // replaced, that count is too low, and a temporary shortfall would look permanent. So the
-    // workload's `replicas` is used if it is larger.
+    // Compute how many disruptions would be allowed if all pods were ready. `expectedPods` can be
+    // too low while a pod is being replaced, which would make a temporary shortfall look permanent.
+    // So count at least `replicas` pods.
     let max_disruptions = status.and_then(|status| {
         let all_pods = status.expected_pods?.max(replicas);
         all_pods.checked_sub(status.desired_healthy?)

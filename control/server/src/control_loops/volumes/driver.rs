@@ -1,11 +1,11 @@
-//! Performs the steps of one *operation* on a local volume: a backup, verification, listing,
-//! restore or move. This code runs on the leader. All work on the volume's data is sent to nodes as
-//! *jobs*.
+//! Performs an operation on a local volume step by step: a backup, verification, listing, restore
+//! or move. This code runs on the leader, and sends all work on the volume's data to nodes as jobs.
 //!
-//! The operation's [`Record`] is an annotation on the PersistentVolume. Each step ends by writing
-//! the next phase to the record, and is safe to repeat. A restore or a move writes a *copy* on the
-//! *target* node, and *switches* the volume from its old directory, the *source*, to that copy.
-//! These are their steps:
+//! The progress is stored in an annotation on the PersistentVolume, the [`Record`]. Each step ends
+//! by writing the next phase there, and is safe to repeat.
+//!
+//! A move or a restore first writes a copy of the data on the target node. It then switches the
+//! volume from its old directory (the source) to that copy:
 //!
 //! ```text
 //! move       CheckMove -> StopPods -> Transfer -> Switch -> Finish

@@ -1,8 +1,8 @@
 //! Decides the next step of an *operation* on a local volume (a backup, verification, listing,
 //! restore or move) from its phase and the cluster's state.
 //!
-//! A restore or a move writes a copy of the data on the node `operation.node`, and then switches
-//! the volume to that copy. The table shows the step of each phase:
+//! A restore or a move writes a copy of the data on the destination node, `operation.node`, and
+//! then switches the volume to that copy. The columns are the phases, and the cells are the steps:
 //!
 //! ```text
 //!           Running    Stopping  Copying   Switching  Cleaning
@@ -35,8 +35,7 @@ pub(super) struct Observed {
     pub pods: Vec<Outline<Pod>>,
 }
 
-/// The next step. The strings of `Verify` and `Restore` name a backup, and that of `WaitForPod`
-/// names a pod.
+/// The next step. `Verify` and `Restore` name a backup, and `WaitForPod` names a pod.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
     Backup,
@@ -53,11 +52,9 @@ pub(super) enum Step {
 }
 
 pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
-    // `observed.node` has the volume now, and `operation.node` is the destination. In a move, the
-    // two are equal only once the volume has switched to the copy.
     let is_move = operation.request == Request::Move;
     // In `Cleaning` the volume already uses the copy, so it is too late to refuse the operation. A
-    // move then deletes the data on the old node, whereas a restore keeps the previous data.
+    // restore keeps the old data. A move deletes it, if the volume really is on the destination.
     if operation.phase == Phase::Cleaning {
         return Step::Finish {
             deletes_source: is_move && observed.node == operation.node,
@@ -102,9 +99,8 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     }
 }
 
-/// Finds a terminating pod on the volume's node, which may still write to the volume. The phase
-/// `Stopping` has deleted all of the claim's pods, so a pod that is not terminating was created
-/// later. Such a pod is harmless, because it cannot mount the volume before the switch.
+/// Finds a terminating pod on the volume's node, which may still write to the volume. Any other pod
+/// was created after the phase `Stopping`, and cannot mount the volume before the switch.
 fn find_terminating_pod(observed: &Observed) -> Option<&Outline<Pod>> {
     observed
         .pods

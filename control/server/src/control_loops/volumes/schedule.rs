@@ -81,9 +81,9 @@ struct Load {
 /// Returns the volumes whose backups should start now, the most overdue first. Each has a new
 /// backup operation in its annotations, and the caller must write it to the API.
 ///
-/// `waiting` names the volumes whose backups are active, but wait for the backup of another replica
-/// of their workload, or for a PodDisruptionBudget. A tenant can prolong that wait, so such backups
-/// do not count towards [`MAX_PER_NODE`]. They delay only the backups of their own namespace.
+/// `waiting` names the volumes whose active backups wait for another replica's backup or for a
+/// PodDisruptionBudget. These do not count towards [`MAX_PER_NODE`], because a tenant could prolong
+/// the wait, and so block the backups of other namespaces.
 pub(super) fn due_backups(
     cluster: &Cluster,
     active: &[(String, Operation)],
@@ -182,9 +182,8 @@ fn current_loads<'a>(
 
 /// Returns the time at which the volume's backup became due, or `None` if no backup is due.
 ///
-/// A backup is normally due one `interval` after the last. If an attempt fails 4 hours after the
-/// backup became due, the retry waits another 4 hours, so the wait doubles with each failure. The
-/// wait is at least [`RETRY`] and at most `interval`:
+/// A backup is normally due one `interval` after the last. After a failure, the retry waits as long
+/// as the backup is already overdue, but at least [`RETRY`] and at most `interval`:
 ///
 /// ```text
 /// last backup at hour 0, interval 24 h    attempts at the hours 24, 25, 26, 28, 32, 40, ...
@@ -211,7 +210,7 @@ fn overdue_since(
     let status = Status::of(volume);
     let has_repository_changed =
         repository.is_some_and(|repository| status.other_repository(repository).is_some());
-    // The repository is damaged, and no backup has succeeded since (`is_in_doubt`).
+    // `is_in_doubt` stays set from a failed backup or verification until a backup succeeds.
     let is_last_damaged = status.damage.is_some() && status.is_in_doubt;
     let due_since = if has_repository_changed || is_last_damaged {
         // The volume has no usable backup, so it does not wait for the interval. It counts as due
@@ -254,9 +253,8 @@ mod tests {
     #[test]
     fn a_backup_is_due_an_interval_after_the_last() {
         let hour = |hour: i64| Timestamp::from_second(hour * 3600).unwrap();
-        // All times are hours since the volume was created, and now is hour 100. Each case has the
-        // interval, the time of the last backup, the latest operation's phase and time of update,
-        // and the time at which a backup became due.
+        // Columns: the interval, the last backup's time, the latest operation's phase and time, and
+        // the time since which a backup is due. The volume is created at hour 0, and now is 100.
         for (interval, last, operation, expected) in [
             (24, None, None, Some(24)),
             (0, None, None, None),
@@ -310,9 +308,8 @@ mod tests {
             ("/a", None, true, false),
             ("/b", None, false, true),
             ("/a", Some("lost"), true, true),
-            // A backup has succeeded since the damage, but did not repair the repository, because
-            // the node runs release 0.5.0. Another backup would not help either, so the volume
-            // waits for the interval.
+            // The repository is still damaged after a successful backup, as with a node of release
+            // 0.5.0. Another backup would not repair it either, so none is due.
             ("/a", Some("lost"), false, false),
         ] {
             let last = json!({"id": "1", "time": time, "repository": "/a", "passwordDigest": ""});

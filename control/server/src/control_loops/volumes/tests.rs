@@ -1,8 +1,7 @@
 //! Runs the leader's side of volume backups against a fake node, on a paused clock.
 //!
-//! The leader carries out an *operation*, such as a backup, by sending a *job* to the node, which
-//! responds with JSON lines. A backup pauses the volume's pods, so the replicas of a workload take
-//! *turns*. A backup is *checked* if the node has confirmed that all its data is in the repository.
+//! To carry out an operation, such as a backup, the leader sends a *job* to the node. The node
+//! responds with JSON lines.
 
 use std::io;
 
@@ -26,7 +25,7 @@ use crate::start::simulation::{Nodes, Server};
 
 const JOB_DURATION: Duration = Duration::from_secs(10);
 
-/// Values for the first argument of `saved`.
+/// Whether the node has confirmed that all data of a saved backup is in the repository.
 const CHECKED: bool = true;
 const UNCHECKED: bool = false;
 
@@ -226,9 +225,9 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
     let failed = || vec![json!({"Failed": "refused"})];
     let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
     // The steps run in order on one volume. The columns: the class's repository, the request, the
-    // node's response, the backup job that the leader must send, and the claim's faults afterwards.
-    // `describe_backup_job` defines how the job is written. To detect damage, a backup reads back
-    // one of 30 parts of the repository. After a checked read, no other is due during this test.
+    // node's response, the job that the leader must send (see `describe_backup_job`), and the
+    // claim's faults afterwards. To detect damage, a backup reads back 1/30 of the repository. Once
+    // a node has confirmed that read, the next one is not due during this test.
     let steps = [
         // A backup is `Unverified` until a node has checked it, as the second step does.
         (
@@ -382,9 +381,9 @@ async fn the_metrics_name_the_claim_and_its_fault() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_pause_in_turn() {
-    // The columns: the StatefulSets of the two pods, whether a PodDisruptionBudget selects both
-    // pods, and how many of the three backups run at once. Two pods take turns if they share a
-    // StatefulSet or a budget, so the backup of `c` then cannot run together with `a` and `b`.
+    // A backup pauses the volume's pods, so pods that share a StatefulSet or a PodDisruptionBudget
+    // take turns. The columns: the StatefulSets of the two pods, whether a budget selects both
+    // pods, and how many of the three backups run at once.
     for (owners, has_budget, most_running) in [
         (["db", "db"], false, 2),
         (["db", "web"], true, 2),

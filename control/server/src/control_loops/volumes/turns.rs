@@ -152,9 +152,8 @@ impl Turns {
 /// Whether a backup that has already `waited` for a budget waits (further) because of `shortfall`.
 fn should_wait_for(shortfall: &Shortfall, waited: Duration) -> bool {
     if waited.is_zero() {
-        // Waiting is futile if the budget would forbid the pause even with all pods ready. While a
-        // pod is being replaced, `is_permanent` can be true for a moment. That must not end a wait
-        // that has begun, so the flag is checked only at the start.
+        // `is_permanent` means that the budget would forbid the pause even with all pods ready. It
+        // is checked only at the start, because it can be true briefly while a pod is replaced.
         return !shortfall.is_permanent;
     }
     waited < MAX_BUDGET_WAIT

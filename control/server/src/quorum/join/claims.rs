@@ -12,10 +12,6 @@
 //! request from 192.168.1.6    refused, because the address belongs to n1
 //! request from 203.0.113.7    signed with a placeholder, if n2 has the address on an interface
 //! ```
-//!
-//! A node's external IP or a server's extra TLS SAN may belong to a router in front of several
-//! machines. A request from such an address therefore does not prove which machine sent it, so
-//! [`InUse`] keeps these addresses apart from the machines' own.
 
 use caravel_auth::authority::PEER_DOMAIN;
 use ipnet::IpNet;
@@ -41,7 +37,8 @@ pub(super) struct InUse {
     pub server_names: Vec<String>,
     /// Addresses that are on servers' interfaces.
     pub servers: Vec<IpAddr>,
-    /// Other addresses at which servers are reached: SANs, and the external IPs of their Nodes.
+    /// The servers' extra TLS SANs and their Nodes' external IPs. Such an address may be that of a
+    /// router, so a request from it does not prove which machine sent the request.
     pub aliases: Vec<IpAddr>,
     /// The pod and Service networks.
     pub networks: Vec<IpNet>,
@@ -49,7 +46,7 @@ pub(super) struct InUse {
     pub domain: String,
     /// The Ready nodes, with their internal IPs.
     pub nodes: Vec<(String, Vec<IpAddr>)>,
-    /// The Ready nodes, with their external IPs.
+    /// The Ready nodes, with their external IPs, which may also be those of routers.
     pub node_external_ips: Vec<(String, Vec<IpAddr>)>,
 }
 
@@ -110,8 +107,8 @@ impl Origin {
         let address = claim.from.map(|from| from.to_canonical());
         let is_servers_name = others.server_names.iter().any(|other| other == claim.node);
         let is_at_server = address.is_some_and(|from| {
-            // The node on a server's machine may call through the server's router, like any machine
-            // behind that router. So it must also have a valid certificate with a server's name.
+            // Other machines may be behind the server's router too. So a request from that router
+            // counts only if it has a valid certificate with a server's name.
             let is_servers_node_behind_router =
                 claim.has_valid_certificate && is_servers_name && others.aliases.contains(&from);
             from.is_loopback() || others.servers.contains(&from) || is_servers_node_behind_router
@@ -156,8 +153,8 @@ fn check_name(claim: &Claim<'_>, origin: &Origin, others: &InUse) -> Result<(), 
     Ok(())
 }
 
-/// Returns the addresses for the certificate. A claimed address is granted if no other machine uses
-/// it. Otherwise it becomes a placeholder if two machines can legitimately have it, or is refused.
+/// Returns the addresses for the certificate. An address that another machine uses is refused, or
+/// is replaced by a placeholder if the two machines can legitimately share it.
 fn granted_addresses(
     claim: &Claim<'_>,
     origin: &Origin,
@@ -184,8 +181,7 @@ fn granted_addresses(
         let is_external = index > 0;
         match conflict(claim, origin, others, address, is_external) {
             None => granted.push(address),
-            // Another machine uses the address, but may legitimately share it. For an external
-            // address that is always so, because machines behind one router have the same one.
+            // Machines behind one router have the same external IP, so that is never refused.
             Some(_) if is_external || may_share_own_address(claim, origin, others, address) => {
                 granted.push(caravel_tunnel::placeholder(address));
             }
@@ -243,9 +239,8 @@ fn may_share_own_address(
     let Some(from) = origin.address else {
         return false;
     };
-    // A server's SAN may be the address of another machine, such as a load balancer. A node on that
-    // machine may still renew its certificate. The certificate gets a placeholder, and servers then
-    // reach the node through a tunnel that the node opens.
+    // A node may run on the load balancer whose address is a server's SAN, and must still be able
+    // to renew its certificate. Servers then reach that node through a tunnel.
     let renews_at_alias =
         claim.has_valid_certificate && from == address && others.aliases.contains(&address);
     renews_at_alias || is_behind_nat(address, from)
@@ -448,6 +443,7 @@ mod tests {
                 "192.0.2.19",
                 Err(Refusal::Up(name("n1"))),
             ),
+            // With its own certificate, n1 may call from anywhere.
             ("n1", "198.51.100.1", CERTIFICATE, "192.0.2.11", SIGNED),
             (
                 "n9",

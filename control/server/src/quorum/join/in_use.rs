@@ -1,6 +1,5 @@
-//! Collects the names and addresses of existing nodes in an `InUse`, against which a joining node's
-//! *claim* is checked. A claim is the name and the addresses that the joining node wants in its
-//! certificate.
+//! Collects the names and addresses that existing nodes use. A joining node's *claim*, the name and
+//! addresses that it wants in its certificate, is checked against them.
 //!
 //! An internal IP identifies a machine. An external IP may belong to a NAT router, so external IPs
 //! are listed separately. The external IPs of a server's Node are called the server's *aliases*.
@@ -269,9 +268,9 @@ mod tests {
                 claims("n2", S1).sent_from(S1_ROUTER).with_certificate(),
                 ADDRESS_OF_SERVER,
             ),
-            // A server's alias may be the address of another machine, such as a load balancer. A
-            // node on that machine cannot join, but may renew its certificate. The certificate then
-            // has a placeholder instead: the address, encoded in the unroutable `100::/64`.
+            // The alias may belong to another machine, such as a load balancer. A node there cannot
+            // join. It may renew its certificate, but gets a placeholder in the unroutable
+            // `100::/64` instead of the address.
             (claims("n2", S1_ROUTER).on_interface(), ADDRESS_OF_SERVER),
             (
                 claims("n2", S1_ROUTER).on_interface().with_certificate(),

@@ -2,8 +2,7 @@
 //!
 //! Clients also trust this CA when they connect to the API server. A kubelet serving certificate
 //! must therefore never have the name or address of a server, a Service or another node. The same
-//! rule applies when a node joins, so this module reuses that check: it builds a [`Claim`], a
-//! joining node's request for a name and addresses, and calls `claims::granted`.
+//! rule applies when a node joins, so this module reuses the join's check, `claims::granted`.
 
 use super::JoinService;
 use super::claims::{self, Claim, InUse};
@@ -83,6 +82,8 @@ fn is_dns_subdomain(name: &str) -> bool {
 /// Checks that each DNS name and IP of a serving certificate may be used by the requesting node.
 fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
+    // Returns the addresses that a joining node of this name would be granted, or `None` if
+    // refused.
     let try_claim = |name, addresses| {
         let claim = Claim {
             node: name,
@@ -107,8 +108,7 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     for ip in &request.ips {
         let is_other_nodes_external_ip = (in_use.node_external_ips.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
-        // `try_claim` returns an empty list for a loopback address. A join ignores such an
-        // address, but a signing request with one is refused.
+        // A loopback address must be refused here. A join only skips it, which grants nothing.
         if is_other_nodes_external_ip
             || try_claim(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
         {

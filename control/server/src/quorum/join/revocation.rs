@@ -132,10 +132,9 @@ fn plan(
         ));
     }
 
-    // The changes may need several transactions, and the revocation record must be in the last. If
-    // it were stored while a token still existed, the machine could join with that token, and get a
-    // certificate with the new UID. The chosen secrets are deleted in the last transaction too, so
-    // that their hashes move into the record atomically.
+    // The changes may need several transactions, and the record must be in the last. Otherwise the
+    // machine could join with a remaining token, and get a certificate with the new UID. The chosen
+    // secrets are deleted in the same transaction that records their hashes.
     let mut keys_to_delete = token_keys;
     keys_to_delete.push(node_key);
     keys_to_delete.extend(chosen_secret_keys);

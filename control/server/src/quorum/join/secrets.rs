@@ -1,18 +1,14 @@
-//! Decides which *chosen secrets* let machines join through this server (ADR 100). A chosen secret
-//! is a password that the administrator put in the configuration, instead of a generated join
-//! token.
+//! Decides whether a machine may join with a *chosen secret*: a password that the administrator put
+//! in this server's configuration, instead of a generated join token (ADR 100).
 //!
-//! A secret is accepted only if this server's configuration has it, and the datastore has a
-//! *record* of it. A record is a salted hash with a [`Scope`], the roles that the secret admits.
-//! Three settings can hold a secret:
+//! The secret must be both in the configuration and in the datastore. The datastore's *record* of
+//! it is a salted hash, with the roles that may join ([`Scope`]). Three settings can hold a secret:
 //!
-//! - `agent-token` admits only nodes, and is recorded whenever the server starts.
-//! - `server-token` admits nodes and servers, and is recorded whenever the server starts.
-//! - `token` admits nodes and servers, but is recorded only when the cluster is created. At a later
-//!   start, `token` may hold the secret with which this server once joined, or the secret of a node
-//!   that shares the configuration file. Recording it would let that secret admit servers.
-//!
-//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`.
+//! - `agent-token` admits only nodes. It is recorded at every start of the server.
+//! - `server-token` admits nodes and servers. It is recorded at every start too.
+//! - `token` admits nodes and servers, but is recorded only when the cluster is created. Later it
+//!   may hold a secret that must not admit servers: the one with which this server joined, or that
+//!   of a node which shares the configuration file.
 
 use super::{revocation, secret_records, server_token};
 use crate::config::ServerConfig;
@@ -31,7 +27,8 @@ const IGNORE_EXPIRY: u64 = 0;
 
 pub(crate) struct ChosenSecret {
     setting: &'static str,
-    /// The secret in the shape of a join token:
+    /// The secret in the shape of a join token. A plain password gets the ID `CHOSEN_ID`. A
+    /// `server-token` may also be a join token's *short form*, `ID:SECRET`:
     ///
     /// ```text
     /// setting                token.id     token.secret
@@ -49,14 +46,14 @@ impl ChosenSecret {
 
     /// Whether this secret is meant to admit servers, but has also been an `agent-token`. Nodes may
     /// then know it, so it must not admit servers.
-    fn is_also_for_nodes(&self, snapshot: &Snapshot) -> bool {
-        self.scope != Scope::Node && is_for_nodes(snapshot, self.text())
+    fn is_exposed_to_nodes(&self, snapshot: &Snapshot) -> bool {
+        self.scope != Scope::Node && was_agent_token(snapshot, self.text())
     }
 
     /// Returns the datastore's records of this secret. The secret admits no machine if the result
     /// is empty.
     fn records(&self, snapshot: &Snapshot) -> Vec<StoredToken> {
-        if self.is_also_for_nodes(snapshot) {
+        if self.is_exposed_to_nodes(snapshot) {
             return Vec::new();
         }
         records_of(snapshot, self.text(), self.scope)
@@ -65,8 +62,7 @@ impl ChosenSecret {
     /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
     pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
         self.records(snapshot).iter().any(|record| {
-            // A plain password has the ID `CHOSEN_ID`, and needs only its record. A short form also
-            // needs the join token that it names.
+            // A plain password needs only its record. A short form also needs its join token.
             let is_current = record.id == CHOSEN_ID || self.matches_token(snapshot, &record.id);
             is_current && record.scope.covers(wanted) && record.admits(secret, IGNORE_EXPIRY)
         })
@@ -92,15 +88,15 @@ fn records_of(snapshot: &Snapshot, secret: &str, scope: Scope) -> Vec<StoredToke
         .collect()
 }
 
-/// Whether a server has had this secret as its `agent-token`.
-fn is_for_nodes(snapshot: &Snapshot, secret: &str) -> bool {
+/// Whether any server has ever had this secret as its `agent-token`.
+fn was_agent_token(snapshot: &Snapshot, secret: &str) -> bool {
     !records_of(snapshot, secret, Scope::Node).is_empty()
 }
 
 /// Whether nodes may know this join token, because the token's secret or short form has been an
 /// `agent-token`.
 pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, secret: &str) -> bool {
-    is_for_nodes(snapshot, secret) || is_for_nodes(snapshot, &format!("{id}:{secret}"))
+    was_agent_token(snapshot, secret) || was_agent_token(snapshot, &format!("{id}:{secret}"))
 }
 
 /// The join token with this ID.
@@ -113,7 +109,7 @@ pub(super) fn stored_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken>
 /// Returns this server's secrets: first the one for nodes, then the one for all machines. Either
 /// may be absent.
 pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
-    // Returns `None` if the setting is absent, or holds a full token instead of a secret.
+    // Returns `None` if the setting is absent, or holds a full token (`K10<CA hash>::ID:SECRET`).
     let chosen = |setting, text: &Option<String>, scope| {
         let token = JoinToken::from_setting(text.as_deref()?).ok();
         Some(ChosenSecret {
@@ -123,9 +119,8 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
         })
     };
     let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
-    // `config.join_token` is the setting `token`.
     let for_all = match server_token::configured(config) {
-        // `server-token` is a full token or a short form. The short form becomes the secret.
+        // `server-token` is a join token, full or short. Its short form becomes the secret.
         Some(token) => Some(ChosenSecret {
             setting: "server-token",
             token: JoinToken {
@@ -134,7 +129,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             },
             scope: Scope::Any,
         }),
-        // Use `server-token` if it is a plain password, or else `token`.
+        // Use `server-token` if it is a plain password, or else `token` (`config.join_token`).
         None => chosen("server-token", &config.server_token, Scope::Any)
             .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
@@ -158,7 +153,7 @@ pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
         if !secret.records(&snapshot).is_empty() {
             continue;
         }
-        if let Some((problem, remedy)) = obstacle(&snapshot, &secret) {
+        if let Some((problem, remedy)) = why_not_recordable(&snapshot, &secret) {
             Warning::notice(format!("{} {problem}", secret.setting), remedy).until_restart();
         } else {
             let stored = join::to_stored(&secret.token, secret.scope, None, "");
@@ -169,14 +164,17 @@ pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
 }
 
 /// Why a secret cannot be recorded, and the remedy.
-fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str, &'static str)> {
+fn why_not_recordable(
+    snapshot: &Snapshot,
+    secret: &ChosenSecret,
+) -> Option<(&'static str, &'static str)> {
     let system = Namespace::resource_type().key("", SECRET_NAMESPACE);
     if revocation::is_revoked(snapshot, &secret.token) {
         Some((
             "admits no machine, since a revoked one may know it",
             "remove it, or choose another secret",
         ))
-    } else if secret.is_also_for_nodes(snapshot) {
+    } else if secret.is_exposed_to_nodes(snapshot) {
         Some((
             "admits no server, since it is also an agent-token",
             "to admit servers, set server-token to another secret",

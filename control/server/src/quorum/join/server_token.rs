@@ -1,6 +1,5 @@
-//! Parses the setting `server-token` if it is a join token: `K10<CA hash>::ID:SECRET`, where `K10`
-//! is a fixed prefix, or the short form `ID:SECRET`. The setting can also be a bare secret without
-//! an ID, which this module ignores.
+//! Parses the setting `server-token` as a join token. The full form is `K10<CA hash>::ID:SECRET`,
+//! and the short form is `ID:SECRET`. A bare secret without an ID is not handled here.
 
 use crate::config::ServerConfig;
 use anyhow::{Context as _, Result};
