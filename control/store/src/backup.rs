@@ -176,9 +176,8 @@ pub fn head(mut from: impl Read) -> Result<BackupHead, BackupError> {
 /// once.
 pub struct Backup<'a> {
     pub head: BackupHead,
-    /// The lowest generation that the restored cluster may get. A cluster's *generation* is a
-    /// number that rises with each restore. The new generation is always above the backup's,
-    /// whatever this value is.
+    /// A lower bound for the restored cluster's *generation*, a number that rises with each
+    /// restore. The new generation is always above the backup's too.
     pub min_generation: u64,
     /// The revision at which the restored cluster starts. It must be above the backup's.
     pub first_revision: Option<u64>,

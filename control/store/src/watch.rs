@@ -55,8 +55,7 @@ const MUCH_REPLACED_BYTES: usize = 16 << 20;
 /// The most bytes of all rings together, however much memory the server has. A list at an old
 /// revision undoes the later events, so this limit also bounds the work of such a list.
 const MAX_TOTAL_BYTES: usize = 1 << 30;
-/// Watchers may not have had the time to read events younger than this. To keep such events, a ring
-/// may use up to twice the share of the total limit that [`WatchCache::trim`] gives it.
+/// Watchers may not have read events younger than this, so `trim` allows them extra space.
 const MIN_AGE: Duration = Duration::from_secs(2);
 /// Lets `History::trim` evict as many events as its byte limit requires.
 const ANY_NUMBER_OF_EVENTS: usize = usize::MAX;
@@ -88,8 +87,8 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
-    /// How long a burst of changes may exceed `bytes`, as far as the memory allows. Events younger
-    /// than this are kept if a client has watched or listed their kind within this time.
+    /// A ring may exceed `bytes` to keep the events that are younger than this. It does so only if
+    /// a client has watched or listed its kind within this time, and as far as the memory allows.
     pub burst: Duration,
     /// Events older than this are evicted even if the ring has space.
     pub age: Duration,
@@ -186,8 +185,7 @@ impl WatchCache {
         self.ring(prefix).record_use();
     }
 
-    /// Returns the inputs that decide, for one round of evictions, which events are kept beyond a
-    /// ring's limit.
+    /// Returns the data from which a ring decides which events to keep beyond its limit.
     fn eviction_round(&self, now: Instant) -> EvictionRound {
         EvictionRound {
             now,
@@ -299,9 +297,8 @@ impl WatchCache {
         let spare_newest = |event: &Event| event.revision == newest;
         let spare_young = |event: &Event| now - event.seen < MIN_AGE;
         let limit_for_young = self.limits.bytes.clamp(share, 2 * share);
-        // Each call evicts from the oldest event on, and stops at the first spared one. The first
-        // call evicts young events too, but never those of the newest revision. The second call
-        // continues down to `share`, but evicts only old events.
+        // Evict even young events down to their larger limit, but never those of the newest
+        // revision. Then evict only old events down to `share`.
         history.trim(limit_for_young, ANY_NUMBER_OF_EVENTS, spare_newest);
         history.trim(share, ANY_NUMBER_OF_EVENTS, spare_young);
     }

@@ -70,14 +70,14 @@ impl<'a> Reader<'a> {
         Ok(Some(objects))
     }
 
-    /// Decrypts a chunk and passes it to `assembly`. `ASSOCIATED_DATA` and the chunk's number are
-    /// authenticated with the chunk. `Foreign` means that the file is not in a known backup format.
+    /// Decrypts a chunk and passes it to `assembly`. The chunk's number is authenticated too.
     fn push(&mut self, encrypted: Vec<u8>) -> Result<(), BackupError> {
         let frame = self
             .encryptor
             .decrypt(ASSOCIATED_DATA, &self.chunks.to_be_bytes(), encrypted)
             .map_err(|error| match error {
                 EncryptionError::NoKey(id) => BackupError::Key(id),
+                // The file is not in a known backup format.
                 EncryptionError::Version(_) => BackupError::Foreign,
                 EncryptionError::Broken => BackupError::Damaged(
                     "a chunk cannot be decrypted: it was modified, or the key is wrong",

@@ -1,10 +1,7 @@
 //! Writes a backup to a new datastore, and opens the result as a starting server does (ADR 95).
 //!
 //! The objects are never all in memory at once. They are written as they are read, and opening the
-//! result loads only *stubs*: placeholders with an object's key and revision.
-//!
-//! A datastore's directory has the database (`DATABASE`), and a *guard* file (`GUARD`) that records
-//! the end of the log. Its *feature level* is the version of the formats that it uses.
+//! result does not load them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -87,8 +84,8 @@ pub fn open_restored(config: &StoreConfig) -> Result<String, BackupError> {
     open_result(config, None)
 }
 
-/// Creates an empty store, fills it in `write`, and checks in `open_result` that a server could
-/// open it. `key` is a rehearsal's encryption key. Without one, the key ring of `config` is used.
+/// Writes the backup to a new datastore, and checks that a server could open it. `key` is a
+/// rehearsal's encryption key. Without one, the key ring of `config` is used.
 fn write_and_open(
     config: &StoreConfig,
     key: Option<[u8; KEY_BYTES]>,
@@ -100,7 +97,7 @@ fn write_and_open(
     if contains_datastore(&config.dir) {
         return Err(BackupError::DatastoreExists(config.dir.clone()));
     }
-    // Refuse a backup whose feature level this release does not support.
+    // Refuse a backup whose formats (its feature level) this release does not support.
     level::check_supported(backup.level, config.supports)?;
     let attempt = || {
         let empty = open_directory(config, key)?;
@@ -124,7 +121,8 @@ fn write_and_open(
 
 /// Opens the restored datastore without loading its objects, and returns its cluster's ID.
 fn open_result(config: &StoreConfig, key: Option<[u8; KEY_BYTES]>) -> Result<String, BackupError> {
-    // Check for a datastore first, because opening the directory would create an empty one.
+    // Opening the directory would create an empty datastore, so check first that one exists. Every
+    // datastore has the file `GUARD`.
     if !config.dir.join(GUARD).exists() {
         return Err(BackupError::Empty(config.dir.clone()));
     }
@@ -141,7 +139,7 @@ fn open_result(config: &StoreConfig, key: Option<[u8; KEY_BYTES]>) -> Result<Str
     Ok(format!("{:032x}", found.identity.cluster))
 }
 
-/// Returns a configuration that loads a stub for every object.
+/// Returns a configuration that loads only a stub of each object: its key and revision.
 pub(super) fn without_objects(config: &StoreConfig) -> StoreConfig {
     StoreConfig {
         stubs: Some(Arc::new(Stubs::new(vec![KeyRange::all()]))),
@@ -163,8 +161,7 @@ pub(crate) fn write(
 ) -> Result<Restored, BackupError> {
     let mut writer = empty.writer;
     let mut captured = BTreeMap::new();
-    // The generation is stored as an object. The backup's one is not copied, but is set aside in
-    // this otherwise empty state.
+    // The generation is stored as an object. Step 1 sets that object aside here, for step 2.
     let mut generation_state = State::default();
     let (mut read, mut written) = (0, 0);
     while let Some(mut objects) = backup.next_objects()? {
@@ -201,8 +198,8 @@ pub(crate) fn write(
         .map_err(BackupError::Write)?;
 
     let me = empty.identity.node;
-    // The log starts after an entry that does not exist. A server that joins later therefore always gets a snapshot,
-    // and never a log that lacks the restored objects.
+    // Start the log after index 1, as if that entry had been purged. A server that joins later then
+    // always gets a snapshot. Replaying the log would not give it the restored objects.
     let log_id = LogId {
         leader_id: LeaderId {
             term: 1,

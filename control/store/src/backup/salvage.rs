@@ -1,19 +1,16 @@
 //! Turns a replica with a damaged log into a backup, and lists the writes that are lost (ADR 95).
 //!
-//! A stopped replica's state consists of its objects on disk and the log entries that are not
-//! applied to those objects yet. The *applied record* names the last entry that is applied. The
-//! later entries are replayed up to the first unreadable one, the *gap*. Entries after the gap are
-//! not replayed, only reported, because their conflicts and revisions depend on the missing entry.
+//! Salvage loads the objects from disk, and replays the log up to the first unreadable entry, the
+//! *gap*. Later entries are only reported, because their outcome depends on the missing one.
 //!
 //! ```text
 //! entries:   0..=5            6..=8      9         10..=12
 //!            already applied  replayed   the gap   readable, but lost; their keys are reported
 //! ```
 //!
-//! Objects are written to disk in checkpoints that cover many entries, and the *redo record*
-//! describes the checkpoint in progress. If a crash interrupted a checkpoint, and the gap is among
-//! its entries, some objects already have changes from beyond the gap. The earlier versions of
-//! these objects were overwritten, so the newer versions are kept and reported.
+//! Objects are written to disk in checkpoints that cover many entries. A checkpoint that a crash
+//! interrupted may already have overwritten some objects with changes from beyond the gap. These
+//! objects cannot be rolled back, so they are kept and reported.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -81,7 +78,6 @@ impl Salvage {
     /// # Errors
     /// The datastore is absent, its keys are missing, or its objects are damaged too.
     pub fn read(config: &StoreConfig) -> Result<Option<Self>, BackupError> {
-        // Fail if the directory has no datastore, not even a partial one.
         if !contains_datastore(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
@@ -115,7 +111,7 @@ impl Salvage {
 
 /// Returns the state, the replica's identity, the IDs of all members, and the loss. The steps are:
 ///
-/// 1. Read the metadata: the identity, the applied record and the redo record.
+/// 1. Read the metadata: the replica's identity, and how far its objects were written.
 /// 2. Collect the readable log entries, and load the objects.
 /// 3. Replay the entries up to the gap.
 /// 4. Describe the entries from the gap on as the loss.
@@ -142,12 +138,13 @@ fn recover(
     // The database numbers its sets of objects, and this is the number of the current set.
     let generation = parse(decrypted_record(names::GENERATION)?, record::read_number)?.unwrap_or(0);
     let committed = parse(decrypted_record(names::COMMITTED)?, record::read_log_id)?;
+    // The applied record names the last entry whose changes are all in the objects on disk.
     let encrypted = backend.applied(generation)?;
     let decrypted = encrypted.map(|record| encryptor.decrypt("applied", b"", record));
     let decrypted = decrypted.transpose().map_err(invalid)?;
     let applied = parse(decrypted, record::read_applied)?.unwrap_or_default();
-    // Keep the redo record only if its checkpoint was interrupted. That is the case if the record
-    // is for the current set of objects, and names a later entry than the applied record does.
+    // The redo record describes the last checkpoint that began. It matters only if that checkpoint
+    // was interrupted, and so ends later than the applied record.
     let redo = parse(decrypted_record(names::REDO)?, record::read_redo)?
         .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
     // No object on disk is newer than this position in the log.
@@ -155,8 +152,8 @@ fn recover(
     // Fail if this release does not support the `level`, the version of the log entry formats.
     level::check_supported(objects_written_to.level, config.supports)?;
 
-    // The log's last entries may be unreadable, and must still be counted as lost. So `known_end`
-    // (exclusive) is the furthest that the commit index, the objects or the guard file reached.
+    // Unreadable entries at the log's end must count as lost too, so find that end (exclusive) from
+    // other evidence: the commit index, the objects and the guard file.
     let known_ids = [committed, objects_written_to.log_id].into_iter().flatten();
     let end_in_database = known_ids.map(|id| id.index + 1).max().unwrap_or(0);
     let known_end = end_in_database.max(guard.map_or(0, |guard| guard.flushed));

@@ -87,8 +87,8 @@ pub(crate) trait Backend: Send + 'static {
 
     /// Makes every earlier write durable.
     fn flush(&mut self) -> io::Result<()>;
-    /// Makes every appended log record durable, which is cheaper than `flush`. The other writes
-    /// become durable in their order, but only some of them may be durable afterwards.
+    /// Makes every appended log record durable, which is cheaper than `flush`. Of the other writes,
+    /// a crash may still lose the latest ones.
     fn flush_log(&mut self) -> io::Result<()>;
     /// Whether the work that `flush_log` defers is due. The sled backend first writes log records
     /// to journal files, and its deferred work is to copy them into the database.

@@ -7,11 +7,9 @@
 //! The file has two checksummed slots, and all writes between two syncs go to the same slot. A
 //! power failure may tear that slot, but leaves the other intact.
 //!
-//! The guard never claims more than the database has flushed. It is written after each flush, and
-//! its index is lowered and synced before the log is truncated. A new vote is synced at once. A new
-//! index is written at once, so that it survives a killed process, but may stay unsynced for
-//! [`SYNC_EVERY`]. After a power failure, the index may be that far behind. The check may then miss
-//! a loss, but it never reports a false one.
+//! The guard must never claim more than the database has flushed, or an intact database would be
+//! refused. So it is raised after a flush, and lowered before a truncation. It may claim less: a
+//! power failure can undo its last [`SYNC_EVERY`] of log indexes, whose loss then goes unnoticed.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -110,7 +108,8 @@ impl Guard {
     }
 
     /// Records that the log entries below `flushed`, and `vote`, are durable. Call it after a
-    /// flush.
+    /// flush. A new vote is synced at once. A new index is written at once, so that it survives a
+    /// killed process, but its sync may wait.
     pub fn advance(&mut self, flushed: u64, vote: Option<Vote>) -> io::Result<()> {
         let new_vote = vote != self.current.vote;
         if !new_vote && flushed == self.current.flushed {

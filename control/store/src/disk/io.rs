@@ -132,11 +132,10 @@ pub(crate) struct Writer {
     unwritten_log: Vec<(u64, Vec<u8>)>,
     /// The changed objects and the commit index, which steps write after the log (write-behind).
     behind: Behind,
-    /// A purge moves the log's start to `purged_below` at once, and steps delete the records later.
-    /// This has the same index while records remain to be deleted, and is `None` afterwards.
+    /// Set while steps still have to delete the purged log records below this index.
     removing_below: Option<u64>,
-    /// Whether a purge has written the log's new start, but not flushed it. If a crash kept newer
-    /// entries but lost that start, the log could have a gap. So appends then flush everything.
+    /// Whether a purge has written the log's new start, but not flushed it. Appends must then flush
+    /// that start too, or a crash could lose it and leave a gap in the log.
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
@@ -338,9 +337,9 @@ impl Writer {
             Job::Vote(vote, reply) => {
                 acks.push(Ack::Reply(reply));
                 self.write_log()?;
-                // A flush syncs the vote before the log. A crash in between could leave a new
-                // cluster's first server with a vote but no entry, and that server could never
-                // become the leader. So flush the first entry before writing the vote.
+                // A new cluster's first server can never become the leader if a crash leaves it
+                // with a vote but no log entry. A flush syncs the vote before the log, so flush the
+                // first entry before writing the vote.
                 if self.flushed_log_end == 0 && self.log_end > 0 {
                     self.flush()?;
                 }

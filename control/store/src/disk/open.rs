@@ -174,8 +174,7 @@ pub(crate) fn open_directory(
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_unrepaired(config, key)?;
     match &found.unreadable_objects {
-        // `since` is the log entry that replacement objects must already include. Without one, the
-        // log is complete from its first entry, so replaying it rebuilds all objects.
+        // Without `since`, the log still has its first entry, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             rewrite_database(config, found.writer, None)?;
@@ -323,8 +322,8 @@ fn open_backend(
         identity,
         &mut old_records,
     )?;
-    // Objects are stored in numbered sets, the generations. Installing a snapshot creates a new
-    // generation, and may leave others behind. The writer deletes all but the current one.
+    // Objects are stored in numbered sets, the generations, and installing a snapshot starts a new
+    // one. The writer deletes all but the current generation.
     let obsolete_generations = backend
         .generations()
         .map_err(|cause| from_disk(&file, cause))?
@@ -432,8 +431,7 @@ struct RecoveredObjects {
     state: State,
     /// The log position of `state`.
     applied: record::Applied,
-    /// The log position of the objects on disk. `applied` is that of the objects in memory, and is
-    /// newer if recovery has replayed entries.
+    /// The log position of the objects on disk. It lags `applied` if entries were replayed.
     written: Option<LogId>,
     /// The changes that recovery replayed from the log, and that must still be written to disk.
     redone: Redone,
@@ -454,9 +452,8 @@ fn load_objects(
 ) -> Result<RecoveredObjects, OpenError> {
     let file = config.dir.join(DATABASE);
     let (generation, purged) = (meta.generation, meta.purged);
-    // Objects are written to disk in batches, later than the log, and a crash may interrupt a
-    // batch. The redo record describes the last batch, so that `load_state` can complete it by
-    // replaying log entries.
+    // A crash may have interrupted the last batch of object writes. The redo record describes that
+    // batch, so that `load_state` can complete it from the log.
     let redo = meta.redo(&file)?;
     // The applied record names the log entry up to which the objects on disk are complete.
     let applied = load_applied(backend, encryptor, generation, old_records);
@@ -497,9 +494,8 @@ fn load_objects(
                 what: cause.to_string(),
                 identity,
                 members: other_replicas.unwrap_or_default(),
-                // Replacement objects must be at least as new as this entry. It is usually the
-                // last purged entry. After a snapshot was installed, however, the lost objects may
-                // have been ahead of the log's last entry.
+                // Replacement objects must be at least as new as this entry, from which the local
+                // log continues. An installed snapshot can be ahead of the log's last entry.
                 since: match &applied {
                     Ok(applied) if applied.log_id > tail.last => applied.log_id,
                     _ => purged,

@@ -5,7 +5,7 @@
 //! version byte. Tests pin each format, because later releases must read or refuse what is written
 //! today.
 //!
-//! The function `x` encodes a record, and `read_x` decodes it.
+//! The functions come in pairs: `vote` encodes a vote, for example, and `read_vote` decodes it.
 
 use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;
@@ -233,17 +233,16 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
     })
 }
 
-/// The *redo record* is written before each checkpoint, which writes the changed objects to disk.
-/// After a crash during the checkpoint, some objects on disk are newer than the applied record, but
-/// none is newer than `until`. Recovery therefore replays the log up to `until`.
-///
-/// The partly updated objects cannot show which changes originally had no effect, such as those of
-/// a refused transaction. So `skipped` lists these changes, and the replay leaves them out.
+/// The *redo record* lets recovery finish an interrupted *checkpoint*, a write of the changed
+/// objects to disk. It is stored before each checkpoint begins. After a crash, recovery replays the
+/// log up to `until`, the state that the checkpoint was writing.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Redo {
     /// Identifies the set of objects that is being written. Each installed snapshot gets a new set.
     pub generation: u64,
     pub until: Applied,
+    /// The changes that the replay must leave out because they had no effect, such as those of a
+    /// refused transaction. Recovery cannot tell that from the partly written objects.
     pub skipped: Vec<Skipped>,
 }
 
@@ -382,7 +381,7 @@ mod tests {
 
     /// The commands that level 2 introduced: a splice (an update as a delta), and raising the
     /// level.
-    fn of_level_2() -> [Command; 2] {
+    fn level_2_commands() -> [Command; 2] {
         let txn = Txn::new().with(Change::Splice {
             key: Key::from("k"),
             at: Revision(7),
@@ -438,7 +437,7 @@ mod tests {
         )
         .replace(' ', "");
         let entry = entry_of(Command::Batch(sample_batch()));
-        let [spliced, raise] = of_level_2();
+        let [spliced, raise] = level_2_commands();
         // The groups are: one proposal, its epoch, one change, the splice (tag 03, key),
         // "at revision 7", `prefix_len`, `suffix_len`, and `middle`.
         let expected_spliced = format!(
@@ -561,7 +560,7 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_truncated_ones_are_refused() {
-        let [spliced, raise] = of_level_2();
+        let [spliced, raise] = level_2_commands();
         for command in [spliced, raise, Command::Batch(sample_batch())] {
             let record = log_entry(&entry_of(command));
             assert_eq!(log_entry(&read_log_entry(&record).unwrap()), record);

@@ -4,9 +4,9 @@
 //! keeps its ID. It rebuilds its objects from its log, if the log is complete, and otherwise copies
 //! them from another replica.
 //!
-//! The damaged objects are dropped only once intact ones are available. So nothing is lost if the
-//! objects of all replicas become unreadable at once, as after a downgrade. The database is
-//! rewritten, not repaired in place, because sled keeps failing on an unreadable page.
+//! The damaged objects are dropped only once intact ones are available, because a downgrade can
+//! make the objects of all replicas unreadable at once. The database is rewritten, not repaired in
+//! place, because sled keeps failing on an unreadable page.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,8 +37,8 @@ pub struct Lost {
     pub identity: Identity,
     /// The other replicas, as the damaged replica last knew them.
     pub members: Vec<Target>,
-    /// The replacement objects must be at least as new as this entry, because the local log
-    /// continues from it.
+    /// The entry from which the local log continues, or `None` if the log is complete. The
+    /// replacement objects must be at least as new as this entry.
     pub(crate) since: Option<LogId>,
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn copy_to_new_database(
         Ok(())
     })?;
     backend.append(records)?;
-    // The redo record describes the last write of the old objects, so it is not copied.
+    // Copy all metadata but `REDO`, which describes the last write of the damaged objects.
     for (name, record) in damaged.meta()? {
         if name != names::REDO {
             backend.put_meta(&name, &record)?;

@@ -22,8 +22,7 @@ const LARGE: usize = 1 << 20;
 const MAX_EXPANSION: usize = 256;
 
 /// The bytes of all objects in memory, current or superseded, and of the watch frames that were
-/// encoded from them. A simulation runs several hosts in one process, each with its own counter.
-/// An allocation may be dropped on another host, so it keeps a reference to the counter it raised.
+/// encoded from them. In a simulation, each host in the process has its own counter.
 static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
 pub(crate) fn bytes_in_memory() -> u64 {
@@ -33,6 +32,7 @@ pub(crate) fn bytes_in_memory() -> u64 {
 /// Bytes that count towards `HELD` until their last reference is dropped.
 pub(crate) struct Held {
     bytes: Bytes,
+    /// The counter that was raised. In a simulation, another host may drop the bytes.
     counter: &'static AtomicU64,
 }
 

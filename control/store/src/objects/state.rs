@@ -217,9 +217,8 @@ impl State {
         txn: &Txn,
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
-        // The hints save work that was already done when the transaction was built: they hold the
-        // decoded objects, and the complete objects of the splices. They are not replicated, so
-        // only the replica in the process that built the transaction has them.
+        // Hints are objects that the sender has already decoded or spliced. They only save work,
+        // and are not replicated.
         let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
@@ -239,9 +238,8 @@ impl State {
             };
             revisions.push(revision);
         }
-        // Cache each hinted decoded object in its new entry. A check appends no entry, so the index
-        // of a change is not the position of its entry. The appended entries have consecutive
-        // revisions, so the change's revision gives that position.
+        // Cache the already decoded objects in their new entries. An entry is found by its
+        // revision, because `appended` has one entry per revision, but none for a `Change::Check`.
         let appended = &changed[changed_before..];
         let first_revision = revision_before + 1;
         for (index, make_decoded) in hints.decoded {

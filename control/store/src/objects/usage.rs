@@ -21,16 +21,16 @@ const UUID_LENGTH: usize = 36;
 /// The bytes of a `deletionTimestamp` and its related fields. The quota never refuses a write that
 /// sets these fields, so they are charged in advance.
 const DELETION_MARK: usize = 256;
-/// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder increases
-/// its charge. A full quota would refuse such an increase.
+/// A full quota must not refuse a Lease's renewal or new holder. So every Lease is charged for at
+/// least this much JSON, which leaves it room to grow.
 const MIN_LEASE: usize = 2048;
 /// The prefix of the keys of Leases.
 pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
 
 /// Returns the object's *footprint*: the estimated bytes that it is charged when it is stored at
-/// `key`. `slot` is the position of the resource version in the JSON. `copies::size` adds the
-/// fields that other components, such as the scheduler, keep copies of.
+/// `key`. This includes the copies of its fields that the scheduler and other components keep.
 pub fn footprint(key: &Key, object: &Encoded) -> u64 {
+    // `slot` is the range of the resource version in the JSON.
     estimate(key, object.json.len() - object.slot.len(), &object.meta)
         + copies::size(key, &object.meta, &object.json)
 }
@@ -60,10 +60,9 @@ fn estimate(key: &Key, json_bytes: usize, meta: &Meta) -> u64 {
     (json_bytes.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
 }
 
-/// The bytes of the key, and of the parsed name, namespace and UID. An index may hold a second copy
-/// of the key. Either that copy, or the name and namespace together, is counted, whichever is
-/// larger.
+/// The bytes of the key, and of the parsed name, namespace and UID.
 fn identity_text(key: &Key, meta: &Meta) -> usize {
+    // An index may hold a second copy of the key. Count the larger of that copy and `names`.
     let names = meta.name.len() + meta.namespace.len();
     key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID_LENGTH)
 }

@@ -3,9 +3,8 @@
 //! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The
 //! detector's results can only delay messages and votes, so a wrong result cannot make Raft unsafe.
 //!
-//! A leader measures the round trips of its requests (`record_response`), and `has_quorum` applies
-//! the timeouts. A follower estimates the round trip from the heartbeats (`record_heartbeat`), and
-//! `has_leader` applies the timeout. With the default settings:
+//! A leader measures the round trips of its requests, and a follower estimates them from the
+//! arrival of heartbeats. For example, with the default timeout of 495 ms:
 //!
 //! ```text
 //! a heartbeat is sent every 65 ms, but heartbeats arrive 300 ms apart
@@ -186,8 +185,8 @@ impl Detector {
             .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
     }
 
-    /// Whether `peer` has responded within the time after which a heartbeat request times out,
-    /// which is longer than any peer's `timeout`. A follower whose disk hangs stops responding.
+    /// Whether `peer` still responds to heartbeats, which a follower with a hung disk does not. The
+    /// limit here is a request's deadline, which is longer than any peer's `timeout`.
     pub fn responds(&self, peer: u64) -> bool {
         let responded = self
             .state
@@ -243,15 +242,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn distance_lengthens_the_timeout_and_an_outage_does_not() {
-        // Each case has the intervals between heartbeats, and the resulting timeout, in
-        // milliseconds. By default, heartbeats are 65 ms apart and the timeout is 495 ms. Distance
-        // adds at most three seconds.
+        // Each case has the intervals between heartbeats (normally 65), and the resulting timeout,
+        // in milliseconds.
         for (gaps, timeout) in [
             (&[][..], 495),
             (&[65, 65, 65], 495),
+            // Two outages do not move the median of five samples, but three slow samples do.
             (&[65, 65, 9000, 65, 9000], 495),
             (&[65, 65, 65, 65, 300, 300, 300], 1905),
             (&[300, 300, 300, 65, 65, 65], 495),
+            // Distance adds at most three seconds.
             (&[9000; 5], 3495),
         ] {
             let detector = Detector::new(1, Timing::default());

@@ -142,9 +142,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Fails if this replica must not ask for votes. Its disk may have lost entries, as after a
-    /// restore of its virtual machine, and `guard` then forbids it to vote for a log that may lack
-    /// them. A candidate always votes for itself, so the same rule must apply to its own log.
+    /// Fails if this replica must not run for leader, because its disk may have lost entries, as
+    /// after a restore of its virtual machine. A candidate votes for itself, so `guard` checks its
+    /// log as it would check any other candidate's.
     fn check_may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -156,8 +156,8 @@ impl Link {
         Err(Unreachable::new(&AnyError::error(why)))
     }
 
-    /// Fails while this leader has no quorum. Followers that still received its heartbeats would
-    /// never elect another leader, so it sends only requests that change nothing (`send_probe`).
+    /// Fails while this leader has no quorum. It must then send no heartbeats, because followers
+    /// that still received them would never elect another leader. `send_probe` is still allowed.
     fn check_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.detector.has_quorum() {
             return Ok(());
@@ -242,9 +242,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        // A leader without a quorum first asks for the follower's vote. If that vote is newer than
-        // the leader's, the request is sent, because the response makes this leader step down.
-        // Otherwise the request is held back, for the reason given at `check_quorum`.
+        // Without a quorum, send only to a follower with a newer vote, because its response makes
+        // this leader step down.
         if !self.detector.has_quorum() {
             let follower_vote = self.send_probe().await?.vote;
             if follower_vote <= rpc.vote {

@@ -32,10 +32,9 @@ pub(crate) struct Tail {
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
-    /// The last index that was sent to the disk since `vote` was saved. The disk counts as stalled
-    /// if openraft's flushed index stays behind this one. openraft reports only the flushes under
-    /// the current vote. `last` may have been written under an earlier vote, so comparing with
-    /// `last` could make a healthy disk look stalled.
+    /// The last index that was sent to the disk since `vote` was saved. A disk whose flushes stay
+    /// behind this index counts as stalled. `last` cannot be used for that, because openraft does
+    /// not report the flushes of entries that were written under an earlier vote.
     pub appended: Option<u64>,
     /// The newest entries with their sizes, consecutive up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,

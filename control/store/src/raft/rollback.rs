@@ -20,7 +20,7 @@ pub(crate) struct RollbackGuard {
     is_open: watch::Sender<bool>,
     /// The newest entry that a leader has reported as committed.
     committed: Mutex<Option<LogId>>,
-    /// The newest entry that another voter had at the start.
+    /// The newest entry that another voter reported in the survey.
     surveyed: Mutex<Option<LogId>>,
     /// The time from which `surveyed` is ignored. That entry may be uncommitted, and the only
     /// replica that has it may never return. Without an expiry, no candidate could then be elected.
@@ -41,7 +41,7 @@ impl RollbackGuard {
         self.is_open.send_replace(true);
     }
 
-    /// Waits until the guard opens. Until then this replica must accept no entries. It may have
+    /// Waits until the survey is over. Until then this replica must accept no entries. It may have
     /// forgotten that it voted for a newer leader, and would then follow the old, deposed leader.
     pub async fn opened(&self) {
         // `self` holds the sender, so this cannot fail.

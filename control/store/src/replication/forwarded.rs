@@ -28,9 +28,8 @@ use crate::raft::{Batch, Outcomes, Proposal};
 
 /// The key prefix of markers. No object is stored under it, so a check for absence always passes.
 const MARKER_PREFIX: &str = "/forwarded/";
-/// How long to wait for the leader's response before the outcome is taken from the log. Taking it
-/// from the log cancels the call to the leader, which costs both servers more than a short wait.
-/// The response usually comes right after the log entry.
+/// How long to wait for the leader's response before the outcome is taken from the log. The
+/// response usually comes soon, and cancelling the call costs both servers more than this wait.
 const RESPONSE_WAIT: Duration = Duration::from_millis(250);
 
 /// The batches that this replica has forwarded, and whose outcome it does not know yet.
@@ -131,9 +130,9 @@ pub(crate) struct Sent<'a> {
 
 impl Sent<'_> {
     /// Waits for the log to reveal the outcome, once the call to the leader has failed.
-    /// `applied_epoch` is the epoch of the last applied entry. It must be updated after
-    /// [`Forwarded::record_outcomes`]. Otherwise this function could see a later epoch before the
-    /// outcomes of an applied batch, and report that the writes did not happen.
+    ///
+    /// `applied_epoch` is the epoch of the last applied entry. It must be updated only after
+    /// [`Forwarded::record_outcomes`], or an applied batch could be reported as not applied.
     ///
     /// # Errors
     /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome in

@@ -1,10 +1,11 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
 //!
-//! A replica's disk may have been rolled back, as by restoring a virtual machine, and may lack
-//! entries that the replica had acknowledged. So a starting replica asks the other voters where
-//! their logs end. It accepts no entries until they have responded or have had time to, which
-//! [`RollbackGuard::opened`] waits for. The `RollbackGuard` also refuses to vote for a candidate
-//! that lacks the entries which those voters reported.
+//! A replica loses acknowledged entries if its disk is rolled back, as when a virtual machine is
+//! restored. To keep Raft safe, a starting replica asks the other voters where their logs end. The
+//! [`RollbackGuard`] enforces two rules:
+//!
+//! - The replica accepts no entries until those voters have responded or timed out.
+//! - The replica votes only for a candidate that has the entries which those voters reported.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ impl Peer {
         self.halt.now(why);
     }
 
-    /// Handles one append or heartbeat, once the rollback guard has opened.
+    /// Handles one append or heartbeat. `guard.opened()` waits for the rollback check at start-up.
     pub async fn append(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
@@ -184,9 +185,8 @@ impl Peer {
         if !response.vote_granted {
             return Ok(response);
         }
-        // The pre-vote has shown that there is no live leader. openraft would still refuse during
-        // its leader lease, which outlasts the failure detector's timeout. Marking the request as a
-        // leadership transfer skips that lease, but not the checks of the log and the term.
+        // The leader is gone, so do not wait for openraft's leader lease to expire. Marking the
+        // request as a leadership transfer skips the lease, but not the checks of log and term.
         request.leadership_transfer_from = Some(response.vote);
         self.raft
             .vote(request)

@@ -144,9 +144,8 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
     let deadline = Instant::now() + route.leader_within;
     let mut pending = entry;
     loop {
-        // A leader without a quorum could append the entry but not commit it, and the writers would
-        // not learn whether it takes effect later. So such a leader holds the entry back. At the
-        // deadline, it can then report that the writes certainly did not happen.
+        // A leader without a quorum holds the entry back, so that it can report a definite failure.
+        // Once appended, the entry might still be committed later.
         while !route.detector.has_quorum() && route.raft.is_leader() {
             if Instant::now() >= deadline {
                 return send_outcomes(pending, Err(CommitError::NoQuorum));
@@ -249,9 +248,8 @@ async fn forward(
         return Err(CommitError::NoQuorum);
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
-    // Fence the batch with the leader's epoch, although its writers did not. Then, once the local
-    // log reaches a later epoch without the batch, the writes certainly did not happen. Despite its
-    // name, `send` only builds the batch, and `sent` watches for the batch in the local log.
+    // Fence the batch with the leader's epoch, so that it cannot take effect under a later leader.
+    // `send` only builds the batch. `sent` watches for it in the local log.
     let (batch, mut sent) = shared.forwarded.send(leader_epoch, txns);
     let response = tokio::select! {
         biased;

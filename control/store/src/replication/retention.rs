@@ -1,14 +1,10 @@
 //! Decides how much of the Raft log a replica keeps, and trims the rest (ADR 97).
 //!
 //! Every replica keeps the newest [`Limits::log_bytes`]. A leader keeps more for a follower that is
-//! catching up: one that receives a snapshot, or whose log has recently grown. The leader stops
-//! doing so once the follower lacks more log than the limit plus the size of all stored objects,
-//! since a new snapshot is then cheaper. For example, with a limit of 32 MiB and 200 MiB of
-//! objects, a follower may fall 232 MiB behind while it receives its snapshot.
+//! catching up, until sending a new snapshot would be cheaper. For example, with a limit of 32 MiB
+//! and 200 MiB of stored objects, a follower may fall 232 MiB behind.
 //!
 //! openraft's own purge policy is turned off, because it keeps no entries for a snapshot in flight.
-//! openraft also postpones a purge for as long as a replication stream to a follower reads the
-//! entries to be purged, so [`Link`](crate::raft::link::Link) ends such a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +31,7 @@ const SLACK_DIVISOR: u64 = 8;
 /// bytes.
 const SHORTEST_LOG: u64 = 2 << 20;
 
-/// The state that the trimming task shares with the links to followers.
+/// The state that the trimming task shares with the connections to followers.
 #[derive(Default)]
 pub(crate) struct Followers {
     /// The first index that is kept.
@@ -172,9 +168,8 @@ impl Retention {
         if tail.total > limit + limit / SLACK_DIVISOR {
             wanted = wanted.max(tail.start_within(limit));
         }
-        // If the log is much larger than the objects, sending a snapshot is cheaper than keeping
-        // old entries. With 5 MiB of objects, a log of over 10 MiB is trimmed towards 5 MiB, but it
-        // loses only entries that are older than `log_age`, which are those before `old_end`.
+        // If the log is over twice as large as the objects, a snapshot is cheaper to send. So trim
+        // the entries that are older than `log_age`, which are those before `old_end`.
         let worth_keeping = object_bytes.max(SHORTEST_LOG);
         if tail.total > 2 * worth_keeping && old_end > tail.purged.next_index() {
             wanted = wanted.max(tail.start_within(worth_keeping).min(old_end));
@@ -232,7 +227,8 @@ impl Retention {
         if timeout(self.limits.trim_every, covered).await.is_ok() {
             self.raft.trigger().purge_log(start - 1).await.ok()?;
             if !sabotage::on(Sabotage::PinLog) {
-                // This ends the replication streams that still read the purged entries.
+                // openraft postpones the purge while a replication stream reads those entries.
+                // Publishing the new start makes `Link` end such a stream.
                 self.followers.log_start.send_replace(start);
             }
         }

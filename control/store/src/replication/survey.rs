@@ -1,12 +1,9 @@
 //! The *survey*: at each start, a replica asks the other voters for their votes and the ends of
-//! their logs (ADR 51). A replica's `Vote` is the newest term that it knows, together with the
-//! candidate that it supports in that term.
+//! their logs (ADR 51). A `Vote` is a replica's newest term and its candidate in that term.
 //!
-//! The replica's disk may have been rolled back, for example by restoring a virtual machine, and
-//! the replica would then have forgotten votes and log entries. So it adopts any newer vote. It
-//! also gives the voters' last log IDs to the `RollbackGuard`, which keeps this replica from
-//! electing a candidate whose log is shorter than theirs. The guard also keeps the replica out of
-//! Raft until the survey calls `open`.
+//! The replica needs these because its disk may have been rolled back, for example by restoring a
+//! virtual machine. It would then have forgotten votes and log entries. So it adopts any newer
+//! vote, and it votes for no candidate whose log is behind another voter's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +21,14 @@ use crate::raft::{LogId, Vote};
 /// How long a start waits for a voter that does not respond.
 const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
-/// The survey expires after this many election timeouts, and the guard then stops refusing
-/// candidates because of it. Until then, the voter with the longest log has time to get elected.
+/// The survey expires after this many election timeouts, and candidates that are behind are then
+/// accepted. Until then, the voter with the longest log has time to get elected.
 pub(crate) const LIFETIME_IN_ELECTIONS: u32 = 20;
 
 pub(crate) struct Survey {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
+    /// Keeps this replica out of Raft until `open`, and then refuses candidates that are behind.
     pub guard: Arc<RollbackGuard>,
 }
 
@@ -114,9 +112,8 @@ impl Survey {
             let Ok(response) = self.raft.vote(request).await else {
                 return;
             };
-            // If this replica's vote is unchanged, openraft has refused the request, so give up. If
-            // it has changed, the cause may be a concurrent `adopt` of another voter's older vote.
-            // So compare again.
+            // An unchanged vote means that openraft refused, so give up. Otherwise compare again,
+            // because a concurrent `adopt` may have set a vote that is still older than `seen`.
             if response.vote == own {
                 return;
             }

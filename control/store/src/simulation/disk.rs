@@ -164,9 +164,8 @@ impl Disk {
         self.0.lock().dead = true;
     }
 
-    /// Restores the power, and returns the number of lost writes. The unflushed writes are put in
-    /// order, and the first `keep` of them survive. The log appends go last in that order, and so
-    /// are lost first, because no other write depends on them.
+    /// Restores the power, and returns the number of lost writes. Only `keep` unflushed writes
+    /// survive. Log appends are lost first, because no other write depends on them.
     pub fn restore(&self, keep: usize) -> usize {
         let mut disk = self.0.lock();
         let mut unflushed = std::mem::take(&mut disk.unflushed);
@@ -384,8 +383,8 @@ impl Backend for Powered {
         Ok(())
     }
 
-    /// Flushes only the log appends. If a truncation is unflushed too, everything is flushed in
-    /// order. Otherwise that truncation could later remove records that were appended after it.
+    /// Flushes only the log appends, unless a truncation is unflushed too. Appends must not
+    /// overtake a truncation, which would then remove them, so in that case everything is flushed.
     fn flush_log(&mut self) -> io::Result<()> {
         let mut disk = self.disk.lock();
         let truncated = |write: &Write| matches!(write, Write::Truncate(_));

@@ -43,16 +43,15 @@ const SHRINK_EVERY: Duration = Duration::from_secs(1);
 /// Old watch events are expired once in this many ticks of `SHRINK_EVERY`.
 const EXPIRE_EVERY_TICKS: u64 = 60;
 /// How often a leader with a full disk tries to transfer its leadership.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
+const TRANSFER_EVERY: Duration = Duration::from_secs(60);
 /// The interval at which contact with a leader is checked.
 const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// The longest interval between two maintenance rounds, which bring all views up to date. A *view*
-/// is a cached value that is derived from all objects of a kind, such as an index.
+/// The longest interval between two updates of all views. A *view* is a cached value that is
+/// derived from all objects of a kind, such as an index.
 const MAINTAIN_VIEWS_EVERY: Duration = Duration::from_secs(10);
-/// A view is dropped after this many maintenance rounds without a read. Rounds are skipped while no
-/// object changes, and come sooner under heavy writes. At one round per `MAINTAIN_VIEWS_EVERY`,
-/// this is an hour.
+/// A view is dropped after this many updates without a read. That is typically an hour, but longer
+/// while no object changes, and shorter under heavy writes.
 const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// The store's background tasks, which are aborted when this value is dropped.
@@ -151,10 +150,9 @@ pub(crate) fn start_proposer(
     sender
 }
 
-/// Starts the *survey*, which asks the other voters for their votes and logs. This replica's disk
-/// may have been rolled back, and would then lack a vote or entries that the others rely on. So
-/// `survey.guard` keeps the replica out of Raft until the survey has finished. If there are no
-/// other voters, the replica is let in at once.
+/// Guards against a disk that was rolled back, and so has lost a vote or log entries. The *survey*
+/// asks the other voters for their votes and logs, and `survey.guard` keeps this replica out of
+/// Raft until the survey has finished. Without other voters, the guard opens at once.
 pub(crate) async fn start_survey(tasks: &Tasks, survey: Survey) {
     let voters = survey.voters().await;
     if voters.is_empty() {
@@ -271,9 +269,14 @@ impl LeaderContact {
     }
 }
 
-/// Keeps `contact` up to date. It is true if this replica has heard from a leader within the
-/// duration `within`, or is the leader and a quorum has responded within that time.
-pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, within: Duration) {
+/// Keeps `contact` up to date. On a follower, it is true while the leader has been silent for less
+/// than `max_silence`. On the leader, the same goes for a quorum.
+pub(crate) fn start_contact(
+    tasks: &Tasks,
+    raft: Raft,
+    state: LeaderContact,
+    max_silence: Duration,
+) {
     tasks.spawn("contact", async move {
         let metrics = raft.metrics();
         let begun = Instant::now();
@@ -310,12 +313,11 @@ pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, wit
                 // A new leader has no response yet. The votes that elected it count as contact.
                 state.leader_since.lock().unwrap_or(begun).elapsed()
             };
-            // A leader that has just stepped down has not heard from its successor yet, so its
-            // measured silence can be long although it was in contact a moment ago. Therefore use
-            // the time since `last_contact`, which earlier ticks recorded, if that is shorter.
+            // Contact at an earlier tick counts too. Otherwise a leader that has just stepped down
+            // would report a long silence, because it has not heard from its successor yet.
             let silent = measured_silence.min(last_contact.elapsed());
             last_contact = Instant::now() - silent;
-            let has_contact = silent < within;
+            let has_contact = silent < max_silence;
             let has_changed = publish(&state.contact, has_contact);
             if has_changed {
                 if has_contact {
@@ -410,8 +412,8 @@ pub(crate) fn start_elections(
     tasks.spawn("election", election::run(raft, roles, detector));
 }
 
-/// Transfers the leadership to another voter while this leader's disk is full. Attempts are `HAND_OVER_EVERY` apart,
-/// because the other disk may be full too.
+/// Transfers the leadership to another voter while this leader's disk is full. Attempts are
+/// `TRANSFER_EVERY` apart, because the other disk may be full too.
 pub(crate) fn start_transfer_on_full_disk(tasks: &Tasks, members: Members, alarm: DiskFullAlarm) {
     tasks.spawn("hand-over", async move {
         let raft = &members.raft;
@@ -420,7 +422,7 @@ pub(crate) fn start_transfer_on_full_disk(tasks: &Tasks, members: Members, alarm
         let mut last_attempt: Option<Instant> = None;
         loop {
             tick.tick().await;
-            let is_due = last_attempt.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY);
+            let is_due = last_attempt.is_none_or(|at| at.elapsed() >= TRANSFER_EVERY);
             let has_followers = {
                 let metrics = raft.metrics();
                 let seen = metrics.borrow_watched();

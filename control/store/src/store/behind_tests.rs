@@ -244,9 +244,9 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
     }
 }
 
-/// A new commit index must be written to disk within `COMMIT_INDEX_DELAY`, but its arrival does not
-/// wake the disk writer. So a writer with pending changes must wake by itself within that time,
-/// even if those changes are not due for an hour.
+/// The disk writer must not sleep longer than `COMMIT_INDEX_DELAY` while it has pending changes,
+/// even if those are not due for an hour. A new commit index does not wake the writer, and must
+/// still reach the disk within that delay.
 #[test]
 fn a_writer_with_pending_changes_wakes_in_time_to_write_the_commit_index() {
     let digests = Digests::default();

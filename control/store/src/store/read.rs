@@ -1,18 +1,15 @@
 //! Linearizable reads, and reads that wait for a revision.
 //!
-//! A *barrier* gets the leader's read index, which the leader confirms with a quorum, and waits
-//! until this replica has applied the log up to that index. Each run of the barrier is a *round*,
-//! and rounds run one at a time. Reads that arrive during a round share the next round, as in
-//! etcd's `linearizableReadLoop`:
+//! A linearizable read first gets the leader's read index, which the leader confirms with a quorum,
+//! and waits until this replica has applied the log up to that index. That is one *round*. Rounds
+//! run one at a time, and reads that arrive during a round share the next, as in etcd's
+//! `linearizableReadLoop`:
 //!
 //! ```text
 //! A arrives        A runs round 1
 //! B and C arrive   round 1 may predate a write that they must see, so they wait
 //! round 1 is done  A returns, and B or C runs round 2 for both
 //! ```
-//!
-//! A read starts in `fresh_snapshot`, which retries `barrier` until a deadline. `barrier` joins a
-//! round with `Rounds::join`, and the reader that runs the round calls `confirm`.
 
 use super::{Inner, Store};
 use crate::objects::snapshot::Snapshot;
@@ -50,7 +47,7 @@ pub struct TooNew {
     pub current: Revision,
 }
 
-/// Runs one barrier at a time, each for all readers that arrived before it started. One of those
+/// Runs one round at a time, each for all readers that arrived before it started. One of those
 /// readers runs it.
 #[derive(Clone, Default)]
 pub(super) struct Rounds(Arc<Mutex<Waiting>>);
@@ -178,7 +175,7 @@ impl Store {
         self.inner.detector.allowance()
     }
 
-    /// A snapshot at least as new as every write acknowledged before the call (read-index barrier).
+    /// A linearizable read: the snapshot has every write that was acknowledged before the call.
     pub async fn fresh_snapshot(&self) -> Result<Snapshot, NoQuorum> {
         if self.is_whole_cluster() {
             return Ok(self.snapshot());
@@ -203,10 +200,9 @@ impl Store {
         *self.inner.leadership.borrow() == Some(epoch) && self.inner.detector.has_quorum()
     }
 
-    /// Waits until the outcome is known of every write from `commit_under` that has timed out or
-    /// was abandoned: the write is applied, or has left this replica's log. A read barrier does not
-    /// wait for such writes. Without a quorum they stay in the log, and are committed when the
-    /// quorum returns.
+    /// Waits until each unfinished write of `commit_under` is applied or has left this replica's
+    /// log. A write that timed out or was abandoned may still commit, even much later when a lost
+    /// quorum returns, and `fresh_snapshot` does not wait for it.
     pub async fn await_undecided_writes(&self) {
         // `undecided` has the serial numbers of the batches of such writes that are in flight.
         let mut undecided = self.inner.shared.undecided.subscribe();
@@ -219,10 +215,9 @@ impl Store {
             .await;
     }
 
-    /// Whether this replica is the leader and the only member. It can then skip the barrier, which
-    /// could time out under load. That is safe because it makes each write visible before
-    /// acknowledging it, and no other replica can acknowledge a write. A new member is a learner
-    /// first, and so appears in the membership long before it could be elected.
+    /// Whether this replica is the leader and the only member. It then needs no round, which could
+    /// time out under load: only it acknowledges writes, and it makes each one visible first. A new
+    /// member cannot be elected unnoticed, because it appears as a learner long before.
     fn is_whole_cluster(&self) -> bool {
         let Inner {
             raft, leadership, ..
@@ -238,6 +233,7 @@ impl Store {
             && member_ids.eq([metrics.id])
     }
 
+    /// Waits for the next round, and runs it if no other reader does.
     async fn barrier(&self) -> Result<(), NoQuorum> {
         // Test builds can inject this deliberate bug, to check that the tests detect stale reads.
         if sabotage::on(Sabotage::StaleRead) && self.inner.raft.is_leader() {

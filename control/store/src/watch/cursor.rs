@@ -1,15 +1,8 @@
 //! Implements [`Watch`], which reads the changes of a key range from the watch history.
 //!
-//! The `WatchCache` holds that history, as one *ring* buffer of events for each kind. A watch that
-//! selects only some objects subscribes to *topics*, which list the matching events of a ring. A
-//! watch ends with `Gone` once an event that it needs was evicted.
-//!
-//! `open` chooses the watch's `Source` of events. After that, the calls go through these layers:
-//!
-//! 1. `next` waits until `try_next` has an event, or until a progress report is due.
-//! 2. `try_next` takes an event from the watch's queue, and calls `fill` if the queue is empty.
-//! 3. `fill` calls `read` until the queue has an event, or the watch has caught up.
-//! 4. `read` copies one batch of events from the source to the queue.
+//! The `WatchCache` holds that history in one ring buffer of events for each kind. A watch copies
+//! events from there to its own queue, in batches. It ends with `Gone` once an event that it needs
+//! was evicted.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,7 +21,8 @@ use crate::watch::event::Event;
 
 /// The place from which a watch reads its events, with the signal that wakes the watch.
 enum Source {
-    /// The selected events of one kind.
+    /// The selected events of one kind. A *topic* indexes a ring's events for a value, such as the
+    /// label `app=web`.
     Topics(Subscription),
     /// All events of one kind.
     Kind(Arc<Ring>, watch::Receiver<()>),
@@ -93,8 +87,7 @@ impl Watch {
         let source = match single_kind(&range).map(|prefix| cache.ring(prefix)) {
             None => Source::SeveralKinds(cache.published(), cache.wide_cursors.open(after)),
             Some(ring) => {
-                // This task assigns events to topics. It is started only if that requires decoding
-                // their objects.
+                // If assigning events to topics requires decoding them, a background task does it.
                 let dispatcher = |router: u64| start_dispatcher(&ring, router, cache.published());
                 match ring.subscribe(cache, filter.within(&range), dispatcher) {
                     Some(subscription) => Source::Topics(subscription),

@@ -21,9 +21,9 @@ pub(super) struct Demand {
     pub last_use: Option<Instant>,
 }
 
-/// The positions of the watches that span several kinds. For such a watch, a ring keeps only the
-/// events that the watch has not read yet. The watch is not counted in [`Demand`]: the controllers
-/// always watch all kinds, so every kind would always be in use.
+/// The positions of the watches that span several kinds. Such a watch protects only the events that
+/// it has not read. It does not count as [`Demand`], because the controllers always watch all
+/// kinds, which would keep every kind in use.
 #[derive(Default)]
 pub(super) struct WideCursors(Mutex<Vec<Weak<AtomicU64>>>);
 

@@ -2,9 +2,10 @@
 //! as a field selector. Decoding is slow, so a background task, the *dispatcher*, does it outside
 //! Raft's apply loop, and decodes each event once for all watchers.
 //!
-//! A [`Ring`] holds the recent events of one kind. Each dispatcher works for one *router*, which
-//! serves the ring's watches that select by the same attributes, such as `status.phase`. The router
-//! sorts events into *topics*, one for each watched combination of values, such as `Running`.
+//! The events come from a [`Ring`], the buffer of one kind's recent events. The dispatcher adds
+//! each event to its *topics*: the groups of watchers with the same selector, such as
+//! `status.phase=Running`. A *router* holds the topics that select by the same fields, and has one
+//! dispatcher.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
@@ -114,8 +115,8 @@ fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
             Some(router) if Arc::ptr_eq(&router.attributes, &attributes) => router,
             _ => return Progress::RouterRemoved,
         };
-        // The ring drops its oldest events, and has dropped those up to the revision `floor`.
-        // `Gone` means that some of them were not routed yet, so the router continues after them.
+        // The ring has dropped its events up to the revision `floor`. If some of them were not
+        // routed yet, the read has failed with `Gone`, and the router skips them.
         if read == Err(Gone) && router.routed < history.floor {
             router.skip_to(history.floor);
         }

@@ -51,8 +51,7 @@ impl CachedFrame {
     fn new(bytes: Bytes) -> Self {
         CACHED_FRAMES.fetch_add(bytes.len(), Relaxed);
         Self {
-            // `Held` also counts the bytes for as long as any watcher still has a reference to
-            // them.
+            // `Held` counts the bytes as memory in use until the last watcher drops them.
             bytes: Held::track(bytes),
             counter: &CACHED_FRAMES,
         }

@@ -207,9 +207,8 @@ impl WatchFilter {
         }
     }
 
-    /// Keeps only the conditions on namespace, name and node. Each distinct set of attributes adds
-    /// work to every event, so the number of sets is limited. At that limit, a watch with a new set
-    /// falls back on these three attributes, which can form only a few sets.
+    /// Keeps only the conditions on namespace, name and node. This is the fallback if watches
+    /// already use too many different sets of attributes, since each set adds work to every event.
     pub(super) fn coarse(mut self) -> Self {
         self.conditions
             .retain(|condition| condition.attribute.is_namespace_name_or_node());

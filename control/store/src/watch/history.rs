@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::Gone;
 use crate::watch::event::Event;
 
-/// In [`History::read`], an event outside the requested key range counts as this many bytes towards
-/// the limit, so that a read cannot scan for long.
+/// A read is limited in bytes. Each event that it skips counts as this many bytes, so that it
+/// cannot scan for long.
 const SKIPPED_COST: usize = 512;
 /// An event's frames are freed at this age. By then, all watchers that keep up have sent the event.
 const FRAME_AGE: Duration = Duration::from_secs(5);

@@ -1,10 +1,11 @@
 //! Stores recent events for watches, and wakes only the watches that an event may match.
 //!
-//! A [`Ring`] holds the recent events of one kind, bounded in bytes and age. A *router* is an
-//! index of those events by some attributes, such as the label `app`. A *topic* is one entry of a
-//! router, such as `app=web`: it lists the revisions of the events with those values.
+//! A [`Ring`] holds the recent events of one kind, bounded in bytes and age. An index lets a watch
+//! with a selector skip the events that it does not select. The index for a set of attributes, such
+//! as the label `app`, is a *router*. Its list of the revisions for one value, such as `app=web`,
+//! is a *topic*.
 //!
-//! The *floor* of a ring or a topic is the revision after which it has all events.
+//! A ring or a topic has all of its events after a certain revision, its *floor*:
 //!
 //! ```text
 //! ring, floor 40:            41  45  46  52
@@ -171,10 +172,9 @@ impl Ring {
         });
         router.subscribe(&subscription.topics, &subscription.woken);
         if router.routed > *cache.published.borrow() {
-            // A commit has pushed an event, but has not yet published its revision, so the watcher
-            // cannot read the event yet. The event may have been routed before these topics
-            // existed, and the commit would then not wake the watcher. `touch` makes the next
-            // `wake` include these topics.
+            // The watcher must not miss the wake-up for a commit that is pushed but not yet
+            // published. That commit's event may have been routed before these topics existed, so
+            // `touch` makes the next `wake` include them.
             router.touch(&subscription.topics);
         }
         Some(subscription)
@@ -198,9 +198,7 @@ impl Subscription {
         let floor = router.floor(&self.topics);
         if after < floor {
             // The topics do not reach back to the watch's position, so read the unfiltered ring.
-            // Either the topics were created later, or they have evicted an event that the watch
-            // needs. In the second case the ring has evicted the event too, and this returns
-            // `Gone`.
+            // This returns `Gone` if the ring has evicted an event that the watch needs.
             return history.read(range, after, until.min(floor), READ_AHEAD, into);
         }
         // A dispatcher fills the topics with a delay. Stop at the revision that it has reached.

@@ -5,8 +5,7 @@
 //! revisions of its events, so its watchers need not read the events of other topics.
 //!
 //! The events themselves are in the *ring*, the buffer of the kind's recent events. A watch ends
-//! with 410 Gone if the ring evicts an event that the watch has yet to read. With a topic, only the
-//! topic's own events count for that.
+//! with 410 Gone if the ring evicts an event of its topic that it has not read yet.
 //!
 //! ```text
 //! router for namespace and the label app
@@ -27,9 +26,8 @@ use super::filter::{Attribute, TopicId};
 
 /// A topic that is younger than this is removed as soon as its last watcher leaves.
 const MIN_AGE_TO_LINGER: Duration = Duration::from_secs(60);
-/// How long an older topic outlives its last watcher. A client whose watch timed out resumes from
-/// the last revision that it saw, which the ring may have evicted by then. If the topic still
-/// exists and has had no event since, the client has missed nothing, and need not list again.
+/// How long an older topic outlives its last watcher. A client that reconnects after a timeout can
+/// then resume without a new list, because the topic shows that it has missed no event.
 const LINGER: Duration = Duration::from_secs(10);
 
 pub(super) struct Router {

@@ -3,8 +3,7 @@
 //! The `WatchCache` keeps the watch history, in one ring buffer of events for each kind. A watch
 //! fails with `Gone` if an event that it needs has been evicted.
 //!
-//! A *router* is an index of a ring's events, shared by the watches that select by the same
-//! attributes.
+//! A *router* indexes a ring's events by one set of attributes, such as the label `app`.
 
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Wake, Waker};
@@ -157,8 +156,8 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     for mut watch in slow.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Err(Gone));
     }
-    // No router has indexed the evicted events for pod 4. A new watch of that pod may have missed
-    // one of them, so it cannot start at revision 0.
+    // Nobody watched pod 4, so the cache cannot tell whether an evicted event was for that pod. A
+    // new watch of it therefore cannot start at revision 0.
     assert!(watches_of(&cache, 4, 0).iter().all(Result::is_err));
 }
 
@@ -383,11 +382,9 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
         "{}",
         cache.bytes()
     );
-    // This caches the event's encoding.
+    // This caches the event's encoding, its *frame*.
     event.frame(|| event.entry.json.clone());
-    // Each step has the seconds that pass, whether the event's encoding (its frame) is still
-    // cached, and whether the event is still kept. The frame is freed at 5 s, and the event at 75
-    // s.
+    // The steps end at 1 s, 74 s and 75 s. The frame is freed at 5 s, and the event at 75 s.
     for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         cache.shrink(Instant::now());

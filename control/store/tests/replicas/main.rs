@@ -263,9 +263,8 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each follower in turn is wrongly told that the leader has exited, and starts a pre-vote. The
-    // other follower still hears from the leader, so it must refuse, even if it has had a false
-    // alarm itself. No election follows, and the epoch stays the same.
+    // A false alarm must not cause an election. Each follower in turn is wrongly told that the
+    // leader has exited. The other follower still hears from the leader, and refuses the pre-vote.
     let epoch = *cluster.stores[&old].leadership().borrow();
     for id in [successor, lagging] {
         cluster.stores[&id].peer().leader_ended(old).await;
@@ -416,8 +415,8 @@ async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
     // The leader must purge the missed entries from its log before the partition heals. It delays
     // the purge while replication is in flight, so keep writing until its log has shrunk.
     let leader_log_bytes = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
-    // Wait until the log is a third of its present size. If it was just purged, it may never get
-    // that small, so any size below a third of 100,000 bytes is accepted too.
+    // The log counts as purged at a third of its present size. A log that was just purged may never
+    // shrink that far, so the present size counts as at least 100,000 bytes.
     let shrunk_bytes = leader_log_bytes(&cluster).max(100_000) / 3;
     for n in 0.. {
         if leader_log_bytes(&cluster) < shrunk_bytes {

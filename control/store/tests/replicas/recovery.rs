@@ -169,7 +169,8 @@ async fn a_former_leaders_entries_are_not_mistaken_for_a_hung_disk() {
     peer.append(append(None, &[0, 1])).await.unwrap();
     let second = Duration::from_secs(1);
     for _ in 0..10 {
-        // The heartbeats come from a new leader, server 3 in term 2.
+        // A follower stops responding if its entries stay unflushed. The old leader's entry 1 must
+        // not seem unflushed when heartbeats come from a new leader, server 3 in term 2.
         let heartbeat = AppendEntriesRequest {
             vote: Vote::new_committed(2, 3),
             ..append(Some(0), &[])

@@ -511,9 +511,9 @@ async fn applied_log_entries_are_dropped_from_memory() {
         let create = Txn::create(key, object("a", &"x".repeat(100_000)));
         store.commit(create).await.unwrap();
     }
+    // `entries(0)` returns all Raft log entries that are still in memory.
     assert!(store.entries(0).len() >= 20);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // `entries(0)` returns all Raft log entries that are still in memory.
     assert_eq!(store.entries(0).len(), 2);
 }
 

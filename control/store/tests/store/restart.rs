@@ -138,9 +138,8 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
     while store.status().log_bytes > 2_000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // So far the log is purged only in memory. The disk thread must write the objects to the
-    // database before it can purge the log on disk. One more commit makes sure that the thread has
-    // begun that work before the shutdown.
+    // So far the log is purged only in memory. One more commit makes sure that the disk thread has
+    // begun to purge it on disk too, before the shutdown.
     store.commit(put("last", 1)).await.unwrap();
     store.shutdown().await;
     let store = Store::open(batching_config(dir.path())).await.unwrap();

@@ -33,8 +33,7 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Reads the entries after `applied`. The log is known to have reached the index just below
-    /// `end`, and may be longer.
+    /// Reads the entries after `applied`. `end` is a lower bound on the log's end (exclusive).
     pub fn read(
         backend: &mut dyn Backend,
         database: &Path,
@@ -68,7 +67,7 @@ impl Entries {
     }
 
     fn add(&mut self, encryptor: &Encryptor, index: u64, record: &[u8]) {
-        // The objects on disk already have this entry's changes.
+        // The salvaged state already has this entry's changes.
         if index < self.next_index() {
             return;
         }
@@ -109,8 +108,8 @@ impl Entries {
                 None => Ok(None),
             };
         };
-        // Every leader begins with a blank entry. If the leader changes without one, `self.last`
-        // may be a stale entry in the place of that blank entry, so the replay must stop.
+        // Every leader begins with a blank entry. If that entry is missing, stop: `self.last` may
+        // be a stale entry that the blank entry should have replaced.
         let continues = self.last.is_none_or(|last| {
             let is_blank = matches!(entry.payload, EntryPayload::Blank);
             let has_same_leader = entry.log_id.leader_id == last.leader_id;

@@ -85,10 +85,10 @@ impl History {
         }
     }
 
-    /// Writes a replica that crashed while it was advancing its stored objects from the entry
-    /// `applied` to the entry `until`. The even-numbered objects are already as of `until`, and the
-    /// others are still as of `applied`. If the two are equal, no write was interrupted. Returns
-    /// the offset at which each entry ends in the journal.
+    /// Writes a replica, and returns the offset at which each entry ends in the journal.
+    ///
+    /// The replica crashed while it was updating its stored objects: the even-numbered ones are
+    /// already as of the entry `until`, and the others are still as of the entry `applied`.
     fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
         let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
         let ends = append(&mut *backend, &encryptor, &self.log);
@@ -194,15 +194,13 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let refusal = open(&config).err().unwrap().to_string();
         assert!(refusal.contains("caravel datastore salvage"), "{refusal}");
         let salvage = Salvage::read(&config).unwrap().unwrap();
-        // `gap` is the first entry that is neither applied nor readable. The log is lost from
-        // there.
+        // The log is lost from `gap` on, the first entry that is neither applied nor readable.
         let gap = (applied + 1..ENTRIES).find(|index| unreadable.contains(index));
         let gap = gap.unwrap_or(ENTRIES);
         let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
         let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
-        // Each object must be as of the last entry before the gap (`kept`). But if the gap is at
-        // or before `until`, the interrupted write has already stored changes of lost entries. An
-        // even-numbered object may then be as of `until` (`newer`).
+        // Each object must be as of the last entry before the gap (`kept`). Only an object that the
+        // interrupted write has already updated may have changes of lost entries (`newer`).
         let is_partial = gap <= until;
         let mut ahead = BTreeSet::new();
         for number in 0..OBJECTS {

@@ -159,7 +159,7 @@ impl Backend for MemoryDisk {
             return Ok(());
         }
         let mut written = self.written.lock();
-        let (objects, last) = written.generations.entry(generation).or_default();
+        let (objects, stored_applied) = written.generations.entry(generation).or_default();
         for (key, record) in ops {
             match record {
                 Some(record) => drop(objects.insert(key, record)),
@@ -167,7 +167,7 @@ impl Backend for MemoryDisk {
             }
         }
         if let Some(applied) = applied {
-            *last = Some(applied.to_owned());
+            *stored_applied = Some(applied.to_owned());
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
-//! sled stores key-value pairs (*rows*) in named trees: one for the Raft log, one for Raft's
-//! metadata, and one for each *generation* of the objects. A Raft snapshot starts a new generation.
+//! sled stores key-value pairs (rows) in named trees: one for the Raft log, one for Raft's
+//! metadata, and one for each *generation*, a full set of objects. Installing a Raft snapshot
+//! starts a new generation. A long object is split into several rows, its *pieces*.
 //!
 //! New log records first go to a plain file, a *journal*, which is three times as fast as a write
 //! to sled. There are two journals. While the active one fills, the records of the other one are
@@ -252,9 +253,8 @@ impl Backend for SledBackend {
         })
     }
 
-    /// With an `applied` record, all objects and that record go into one atomic batch. Otherwise
-    /// each object is written by itself. A long object is split into several rows, its *pieces*, so
-    /// it needs a batch of its own even then.
+    /// Each object is written atomically. With an `applied` record, all objects and that record go
+    /// into one atomic batch.
     fn write_objects(
         &mut self,
         generation: u64,
@@ -275,8 +275,8 @@ impl Backend for SledBackend {
             // `record` is `None` for a removal. `row` is the key of the object's first piece.
             let (row, record) = state.lay_out(&mut self.disk, &key, record, self.is_on_trial)?;
             pending_bytes += row.len() + record.as_ref().map_or(0, Vec::len);
-            // `state.pieces` lists only objects with several pieces. A removal counts as one new
-            // piece: the `match` below removes the first row, and the loop removes the others.
+            // `state.pieces` omits objects with one piece. A removal also touches the first row, so
+            // it counts as one new piece.
             let old_pieces = state.pieces.remove(&key).unwrap_or(1);
             let new_pieces = match &record {
                 Some(record) => pieces(record).len() as u32,
@@ -298,6 +298,7 @@ impl Backend for SledBackend {
                 Some(record) => objects::insert(&mut batch, &row, &record),
                 None => batch.remove(&row[..]),
             }
+            // Remove the further pieces of a longer old version.
             for obsolete_piece in new_pieces..old_pieces {
                 pending_bytes += PIECE_BYTES;
                 batch.remove(objects::piece_row(&row, obsolete_piece));
@@ -334,8 +335,8 @@ impl Backend for SledBackend {
         catch_panic(|| Ok(state.tree.get(APPLIED)?.map(|record| record.to_vec())))
     }
 
-    /// Also notes each object's number of pieces, and finds the objects in an earlier release's
-    /// layout, which have an `old_row`. Rewriting one in the current layout is a *migration*.
+    /// Also notes each object's number of pieces, and which objects still have an earlier release's
+    /// layout (an `old_row`). `migrate` rewrites such an object in the current layout.
     fn scan_objects(
         &mut self,
         generation: u64,

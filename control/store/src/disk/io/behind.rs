@@ -10,10 +10,9 @@
 //! `end_checkpoint`     applied record:   "objects are complete up to entry 120"
 //! ```
 //!
-//! A crash in between leaves a mix of old and new objects. The next start replays the log over them
-//! up to the entry that the redo record names (`state::redo`). The redo record also lists the
-//! changes that had no effect, which cannot be derived from the log. A small checkpoint is written
-//! atomically and needs no replay.
+//! A crash in between leaves a mix of old and new objects. The next start repairs that by replaying
+//! the log up to entry 120. The log does not show which changes had no effect, such as a refused
+//! transaction, so the redo record lists them (`skipped`).
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
@@ -74,9 +73,8 @@ struct Writing {
     /// The bytes of the whole checkpoint.
     bytes: usize,
     applied: Applied,
-    /// The earliest time of the next step. The next commit has to flush all steps since the last
-    /// flush, so a pause between steps keeps them from piling up. After a flush no such steps are
-    /// left, and the pause ends early.
+    /// The earliest time of the next step. Steps are spaced out, because the next Raft commit has
+    /// to wait until all of them are flushed. A flush therefore ends the pause early.
     next: Instant,
 }
 
@@ -192,7 +190,6 @@ impl Writer {
     }
 
     /// Writes one step of the current checkpoint, or the applied record if no change is left.
-    /// `self.generation` selects the current set of objects on disk.
     fn write_some(&mut self) -> io::Result<()> {
         let ops = self.take_step();
         // The applied record gets a step of its own, after the last objects.

@@ -64,7 +64,7 @@ impl Writer {
         // The old generation is deleted later.
         self.obsolete_generations
             .push(std::mem::replace(&mut self.generation, install.generation));
-        // Reset the write-behind state, because the disk is now complete up to the snapshot.
+        // The disk is now complete up to the snapshot, so drop the delayed (write-behind) writes.
         self.replace_behind(install.applied.log_id)?;
         // Restart any running re-encryption: the key may have changed during the installation.
         self.reencrypt_from_start();

@@ -147,10 +147,9 @@ fn replay_log(
     redo: Redo,
 ) -> io::Result<Redone> {
     let end = redo.until.log_id.map_or(0, |id| id.index + 1);
-    // A log entry holds several *proposals*, each of which is one transaction. Some proposals were
-    // refused, and some changes deleted an absent key. Both depended on the objects at that time,
-    // but the objects on disk may already be newer. So the replay does not check again, and skips
-    // exactly what the redo record lists.
+    // The replay must skip the writes that had no effect originally: refused transactions, and
+    // deletions of absent keys. It cannot detect them again, because the objects on disk may
+    // already be newer. So the redo record lists them.
     let skipped: BTreeSet<Skipped> = redo.skipped.iter().copied().collect();
     // The keys of the objects that the replay changes.
     let mut touched = BTreeSet::new();
@@ -173,6 +172,7 @@ fn replay_log(
             let EntryPayload::Normal(Command::Batch(batch)) = log_entry.payload else {
                 continue;
             };
+            // Each proposal in a log entry is one transaction.
             let proposals = &batch.0;
             for (number, proposal) in (0..).zip(proposals.iter()) {
                 let whole_proposal = Skipped {

@@ -119,7 +119,8 @@ impl Out {
         match change {
             Change::Put { object, .. } => self.bytes(&object.json),
             Change::Splice { splice, .. } => {
-                // `head` and `tail` are the lengths of the old object's unchanged ends.
+                // A splice is a delta: it keeps the old object's prefix and suffix, and replaces
+                // the middle.
                 self.u32(splice.prefix_len as usize);
                 self.u32(splice.suffix_len as usize);
                 self.bytes(&splice.middle);

@@ -1,14 +1,12 @@
-//! Caches other *forms* of an entry (an object stored as JSON), within budgets for the whole
-//! process (ADR 86).
+//! Caches the results of decoding and re-encoding the store's entries (objects stored as JSON),
+//! within memory budgets for the whole process (ADR 86). Each cached result is a *form*:
 //!
-//! The cache `DECODED` holds two forms: the decoded object, and its *outline*, a copy with the
-//! status and little else. The cache `SERIALIZED` holds the object's bytes in a response format,
-//! such as protobuf.
+//! - The cache `DECODED` has the decoded object, and its *outline*: the status and little else.
+//! - The cache `SERIALIZED` has the object's bytes in a response format, such as protobuf.
 //!
-//! A form is stored in its entry, so a cache hit takes no global lock. A [`Cache`] only lists the
-//! entries that hold a form, and evicts the forms that are not read. If a caller still holds an
-//! evicted form, the entry keeps a weak reference to it. Other readers then share that copy, and it
-//! still counts in the metrics, so memory never holds two decoded copies of one entry.
+//! A form is stored in its entry, so a cache hit takes no global lock. A [`Cache`] only lists those
+//! entries, in order to evict forms. An entry keeps a weak reference to an evicted form that a
+//! caller still holds, so that no reader has to decode a second copy.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -37,8 +35,8 @@ const SWEEP_DECODED_SECONDS: u64 = 10;
 const SWEEP_SERIALIZED_SECONDS: u64 = 60;
 /// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
-/// The smallest value of `Cache::forget_released_above`.
-const MIN_FORGET_RELEASED_ABOVE: usize = 1024;
+/// The smallest value of `Cache::cleanup_threshold`.
+const MIN_CLEANUP_THRESHOLD: usize = 1024;
 
 /// The estimated bytes of an outline's metadata, without its labels, owners and finalizers.
 const OUTLINE_METADATA: usize = 2 << 10;
@@ -67,7 +65,7 @@ enum Form {
 /// The value that an entry holds for one form.
 pub(super) struct Cached {
     form: Form,
-    /// Each read sets this mark. `Evict::Unread` spares a marked form, but clears the mark.
+    /// Each read sets this mark. An eviction of unread forms clears it, and spares the form once.
     was_read: bool,
     value: Value,
 }
@@ -192,8 +190,8 @@ struct Cache {
     grown: usize,
     /// The evicted forms that a caller still held at their eviction.
     still_held: Vec<StillHeld>,
-    /// `forget_released` runs every second, and also when `still_held` grows beyond this length.
-    forget_released_above: usize,
+    /// When `still_held` grows beyond this length, the forms that are no longer held are removed.
+    cleanup_threshold: usize,
 }
 
 struct Queued {
@@ -230,8 +228,8 @@ impl Cache {
     ) -> Vec<Cached> {
         let is_new = self.add(entry, form, object, cost);
         if is_new && cost <= max {
-            // The budget grows for an object that is decoded a second time. For an outline, it
-            // grows the first time, because a cached outline saves decoding the whole object.
+            // Grow the budget for an object only when it is decoded a second time. Grow it for an
+            // outline at once, because building the outline again would decode the whole object.
             let should_grow = match form {
                 Form::Outline => true,
                 _ => entry.was_decoded.swap(true, Relaxed),
@@ -320,8 +318,8 @@ impl Cache {
             forms.retain(|cached| !cached.value.is_released());
             forms.shrink_to_fit();
         }
-        self.forget_released_above = MIN_FORGET_RELEASED_ABOVE.max(2 * self.still_held.len());
-        self.still_held.shrink_to(self.forget_released_above);
+        self.cleanup_threshold = MIN_CLEANUP_THRESHOLD.max(2 * self.still_held.len());
+        self.still_held.shrink_to(self.cleanup_threshold);
     }
 
     /// Evicts the forms without the mark `was_read`, down to `IDLE_BYTES`. The budget then shrinks
@@ -360,7 +358,7 @@ impl Cache {
             }
             self.bytes -= cost;
         }
-        if self.still_held.len() > self.forget_released_above {
+        if self.still_held.len() > self.cleanup_threshold {
             self.forget_released();
         }
         evicted

@@ -1,11 +1,8 @@
 //! Reads a snapshot through its indexes and views.
 //!
 //! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
-//! An *index* is a view that maps *terms* (strings such as `app=web`) to the objects that have
-//! them. An index is stored as a `Postings` value.
-//!
-//! An index is queried with *groups* of terms, and returns the objects that have a term of every
-//! group. The selector `app=web,tier in (a,b)` gives the groups `[app=web]` and `[tier=a, tier=b]`.
+//! An *index* is a view (of the type `Postings`) that maps strings such as `app=web`, its *terms*,
+//! to the objects that have them.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -21,8 +18,8 @@ use crate::objects::query::index::{Index, Postings, label_terms, required_terms}
 use crate::objects::query::view::{self, Id, Update, View};
 use crate::objects::state::single_kind;
 
-/// An extra term that every object without a controller has in the index of `select_orphans`. A
-/// selector without `=` or `in` gives no term, so this one is looked up to list all such objects.
+/// The term under which the index of `select_orphans` lists every object without a controller. It
+/// lets that index serve a selector without `=` or `in`, which has no terms of its own.
 const ANY_ORPHAN: &str = "";
 
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
@@ -56,6 +53,8 @@ impl Snapshot {
         range: &KeyRange,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
+        // A match needs one term of each group. The selector `app=web,tier in (a,b)` gives the
+        // groups `[app=web]` and `[tier=a, tier=b]`.
         let groups = required_terms(selector);
         // Each kind has its own label index, so only a range within one kind can use it.
         let kind = single_kind(range).filter(|_| !groups.is_empty());
@@ -193,9 +192,8 @@ impl Snapshot {
             return Arc::default();
         };
         let view_key = (Arc::from(kind), id);
-        // `self.views` has the values that this snapshot has already read. Otherwise the value
-        // comes from `self.state.views`, which all snapshots share, and which has one slot for each
-        // view. `read` brings the slot's value to this snapshot's revision.
+        // `self.views` caches the views that this snapshot has read. On a miss, take the view that
+        // all snapshots share, and bring it to this snapshot's revision.
         let known = self.views.lock().get(&view_key).cloned();
         let value = known.unwrap_or_else(|| {
             let slot = self.state.views.slot(&view_key, make_update);

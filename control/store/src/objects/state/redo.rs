@@ -1,10 +1,9 @@
 //! Crash recovery: replays log entries over a state whose objects were only partly written, as in ARIES.
 //!
-//! Objects are written to disk later than the log, in batches called *checkpoints*. After a crash,
-//! some objects are as of the last complete checkpoint, and others are as of the interrupted one.
-//! The transactions' expected revisions therefore cannot be checked again. Each change gets the
-//! revision that it had originally, and is applied only if its object has a lower revision.
-//! [`Skipped`] lists the changes that had no effect, and so took no revision.
+//! Objects are written to disk later than the log, in batches called *checkpoints*. A crash can
+//! interrupt a checkpoint, so some objects may already have the changes that are replayed. The
+//! replay therefore does not check expected revisions. It gives each change its original revision,
+//! and applies the change only if the object's revision is lower:
 //!
 //! ```text
 //! on disk:  a at revision 10, b at revision 12
@@ -20,8 +19,8 @@ use super::{NotDone, State};
 use crate::objects::entry::Entry;
 use crate::objects::txn::{Change, Txn};
 
-/// A part of a log entry that had no effect: a refused proposal, or the deletion of an absent key.
-/// A log entry has a batch of *proposals*, and each proposal is one transaction.
+/// A part of a log entry that had no effect, and so took no revision: a refused *proposal* (one of
+/// the entry's transactions), or the deletion of an absent key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Skipped {
     /// The index of the log entry.
@@ -33,13 +32,11 @@ pub(crate) struct Skipped {
 }
 
 impl State {
-    /// Replays `txn`. Some objects may already have its changes. `is_skipped` gets a change's
-    /// position, and returns whether that change had no effect. The keys of changed objects are
-    /// added to `touched`.
+    /// Replays `txn`, and adds the keys of changed objects to `touched`. `is_skipped` returns
+    /// whether the change at a position originally had no effect.
     ///
     /// # Errors
-    /// A *splice* is an update that is encoded as a delta from a base version. It is an error if
-    /// the object is neither that base version nor newer than the splice.
+    /// A *splice* (an update that is encoded as a delta) does not fit the stored object.
     pub(crate) fn redo(
         &mut self,
         txn: &Txn,
@@ -92,8 +89,8 @@ impl State {
                 .apply_splice(old, splice)
                 .map(Some)
                 .ok_or_else(|| NotDone::Differs(key.clone())),
-            // The object was last written before this transaction, so the splice must have been
-            // made from it. But the splice names another base version, so the data is inconsistent.
+            // The object is older than this transaction, so it should have been the splice's base
+            // version. The data is inconsistent.
             Some(old) if old.revision <= self.revision => Err(NotDone::Differs(key.clone())),
             // The interrupted checkpoint has written a newer version, or deleted the object.
             Some(_) | None => Ok(None),

@@ -49,7 +49,7 @@ impl Txn {
 fn check_change(change: &Change) -> Result<(), Excess> {
     let bytes = match change {
         Change::Put { object, .. } => object.json.len(),
-        // A splice keeps `head` and `tail` bytes of the old object, and puts `middle` between them.
+        // A splice keeps a prefix and a suffix of the old object, and puts `middle` between them.
         Change::Splice { splice, .. } => {
             splice.prefix_len as usize + splice.middle.len() + splice.suffix_len as usize
         }

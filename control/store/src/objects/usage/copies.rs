@@ -119,11 +119,15 @@ mod tests {
         // Each case has the resource, the object's spec, and the expected charge in KiB.
         #[rustfmt::skip]
         let cases = [
+            // An ordinary pod stays below `UNCHARGED_BYTES`.
             ("core/pods", json!({"tolerations": [toleration, toleration], "requests": {"cpu": "1"}}), 0),
             ("core/pods", json!({"tolerations": many}), 320),
+            // The tolerations of a bound pod are not kept.
             ("core/pods", json!({"tolerations": many, "nodeName": "a"}), 0),
+            // An earlier field of the same name does not hide the real one.
             ("core/pods", json!({"a": {"tolerations": "x"}, "tolerations": many}), 320),
             ("core/pods", json!({"nodeSelector": labels}), 770),
+            // A field's name inside a string does not count.
             ("core/pods", json!({"volumes": many, "note": r#""tolerations":"#}), 0),
             ("apps/deployments", json!({"template": {"tolerations": many}}), 0),
             ("apps/deployments", json!({"selector": selector}), 190),

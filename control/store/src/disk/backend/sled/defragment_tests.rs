@@ -171,7 +171,8 @@ fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
 
 #[test]
 fn a_failed_copy_is_deleted_and_changes_nothing() {
-    // Each of these makes a defragmentation fail.
+    // Each of these makes a defragmentation fail: a Raft snapshot arrives, a stray file is in the
+    // copy's directory, or that directory is deleted.
     let disturbances: [fn(&mut SledBackend); 3] = [
         |backend| {
             backend

@@ -52,8 +52,8 @@ pub struct Log {
     /// The records that are only in a journal, in order. Their indexes are higher than those of the
     /// records in sled.
     journal_only: VecDeque<JournalRecord>,
-    /// Whether sled has an unsynced truncation, or unsynced records that no journal has. A crash
-    /// could then keep newer records and lose those changes, so no journal is written until a sync.
+    /// Whether sled has an unsynced truncation, or unsynced records that no journal has. No journal
+    /// is written until sled is synced, or a crash could keep newer records but lose those changes.
     sled_is_ahead: bool,
     /// The bytes that are due to be copied to sled, according to `COPY_RATIO`, and have not been
     /// copied yet.

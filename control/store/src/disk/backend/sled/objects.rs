@@ -10,14 +10,11 @@
 //! each further piece:       the first piece's name, NUL, the piece's number
 //! ```
 //!
-//! Without the `FF`, a key that contains NUL could look like a further piece of a shorter key. With
-//! it, the two differ, because no piece's number begins with `FF`. The `FF` is easy to remove
-//! again, because that byte never occurs in UTF-8.
+//! The byte `FF` escapes NUL, so that a key with NUL cannot look like a further piece of a shorter
+//! key. That byte never occurs in UTF-8, and no piece's number begins with it.
 //!
-//! Releases up to 0.5.0 put even long keys into the row names, and did not escape NUL. Rewriting
-//! such an object in the current layout is a *migration*. In the old layout, a first row can look
-//! like a further piece, or sort between another object's pieces. Pieces are therefore found
-//! by the count in the first row, and never by their order.
+//! Releases up to 0.5.0 wrote the *old layout*, which neither hashes long keys nor escapes NUL.
+//! Such objects are still read, and [`migrate`] rewrites them.
 
 use std::collections::HashMap;
 use std::io;
@@ -138,13 +135,13 @@ pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_name: &IVec) -> io::Result<
 /// start `after` a key only in a tree whose objects need no migration.
 pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result<Object>> {
     let start = match after {
-        // The further pieces of `key` add NUL and a byte below `FF` to its first row's name. So
-        // NUL, `FF` sorts after all of them, and not after any row of a later object.
+        // Start just after the last piece of `key`. Every piece's number sorts before `ESCAPE`.
         Some(key) => [&first_row(key)[..], &[0, ESCAPE]].concat(),
         None => vec![SHORT],
     };
-    // At an object's first row, `read` fetches all of its pieces. The scan later reaches the rows
-    // of the further pieces too, and skips them.
+    // At an object's first row, `read` fetches all of its pieces, so their rows must be skipped.
+    // The count in the first row identifies them. Names and order do not: in the old layout, a
+    // first row can look like a further piece, or sort between another object's pieces.
     let mut pieces_to_skip = PiecesToSkip::default();
     tree.scan(start..).filter_map(move |row| {
         let (name, value) = match row {

@@ -139,12 +139,15 @@ mod tests {
         // the expected result of `next`.
         let start = Some((1, Decision::Start));
         for (sizes, is_quiet, expected) in [
+            // With 1 MiB of rows, a quiet database is due above 19 MiB.
             ([19, 1, 9000], true, None),
             ([20, 1, 9000], true, start),
             ([3000, 1000, 9000], true, None),
             ([3100, 1000, 9000], true, start),
+            // A busy one is due only above 515 MiB.
             ([500, 1, 9000], false, None),
             ([600, 1, 9000], false, start),
+            // A copy of 100 MiB of rows needs 346 MiB of free space.
             ([900, 100, 346], true, start),
             (
                 [900, 100, 345],

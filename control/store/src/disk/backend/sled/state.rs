@@ -1,9 +1,9 @@
 //! The sled tree that holds one full set of objects, and the layout of each object in that tree.
 //!
-//! An object is split into *pieces*, and each piece is one *row* (key-value pair) of the tree. In
-//! the old layout of earlier releases, every row's key contains the object's whole key, even if
-//! that is long. The current layout uses a hash of a long key instead. Converting an object to the
-//! current layout is a *migration*.
+//! An object is split into pieces, and each piece is one *row* (key-value pair) of the tree.
+//!
+//! Earlier releases put the object's whole key into each row's key. The current layout uses a hash
+//! instead if the object's key is long. A *migration* converts an object to the current layout.
 
 use std::collections::HashMap;
 use std::io;
@@ -52,8 +52,8 @@ impl State {
     ) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
         let row = objects::first_row(key);
         let old_row = self.unmigrated.remove(key);
-        // Keep the old layout if the key is long, and the object is not stored in the current
-        // layout yet.
+        // `objects::old_row` returns `None` for a short key. An object that already has the current
+        // layout keeps it.
         if is_on_trial
             && let Some(old_row) = objects::old_row(key)
             && self.tree.get(&row)?.is_none()

@@ -16,10 +16,10 @@ const BYTES_PER_ACCESS: usize = 512;
 
 pub type Row = sled::Result<(IVec, IVec)>;
 
-/// Scans `range` without filling the memory. Each of the 256 shards of sled's cache evicts pages
-/// only at every 64th access. sled's iterator accesses a page only once, so a plain scan keeps up
-/// to 16,384 pages, or 500 MiB, whatever the cache's capacity. The extra reads here make the cache
-/// evict in time.
+/// Scans `range`, with extra reads that make sled's cache evict pages in time.
+///
+/// Each of the cache's 256 shards evicts only at every 64th access, and a plain scan accesses each
+/// page only once. It would keep up to 16,384 pages (500 MiB), whatever the cache's capacity.
 fn scan<K: AsRef<[u8]>>(
     tree: &sled::Tree,
     range: impl RangeBounds<K>,

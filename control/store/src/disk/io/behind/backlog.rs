@@ -1,11 +1,10 @@
 //! The backlog: changes that are in the Raft log, but are not yet written to the objects on disk.
 //! This module decides when they are written.
 //!
-//! A *checkpoint* collects the newest version of each object that changes within
-//! [`WriteBehind::span`]. The checkpoint is written once its last change is
-//! [`WriteBehind::lag`] old. This delay lets watches resume after a restart: the store replays the
-//! log from the last written checkpoint, and the replay recreates the watch events of at least the
-//! last `lag`. Under heavy writes the oldest checkpoint is written early, so fewer events return.
+//! Changes are collected in *checkpoints*, which keep only the newest version of each object. A
+//! checkpoint is deliberately written late, so that watches can resume after a restart: the store
+//! then replays the unwritten changes from the log, which recreates their watch events. Under heavy
+//! writes, checkpoints are written sooner. `span` and `lag` are settings in [`WriteBehind`].
 //!
 //! ```text
 //!  0 s   the first change opens a checkpoint
@@ -31,14 +30,12 @@ use crate::store::config::WriteBehind;
 /// write ([`WriteBehind::step`] bytes). It then collects changes for twice as long, so that an idle
 /// cluster syncs less often and wears an SD card less.
 const QUIET_CHANGES: usize = 64;
-/// The limit on a checkpoint's *skipped* changes: those that had no effect, such as refused writes.
-/// Beyond the limit, the checkpoint takes no more changes. Crash recovery needs the list of skipped
-/// changes, and that list must fit into one small record.
+/// A checkpoint closes once it has more than this many *skipped* changes, such as refused writes.
+/// Crash recovery needs their list, which must fit into one small record.
 const MAX_SKIPPED: usize = 1024;
-/// An object that changes often takes little space in a checkpoint, and its log entries may be
-/// small too. But a replay rebuilds each of its versions in full, which slows the startup. So the
-/// oldest checkpoint is due at once when all versions exceed this many times
-/// [`WriteBehind::bytes`].
+/// Keeps the replay at startup short. A checkpoint holds one version of an object, but a replay
+/// rebuilds every version. So the oldest checkpoint is written at once if all versions together
+/// exceed this many times [`WriteBehind::bytes`].
 const REPLAY_FACTOR: usize = 8;
 /// The bytes that each change counts for, in addition to its object's JSON.
 const CHANGE_OVERHEAD_BYTES: usize = 32;

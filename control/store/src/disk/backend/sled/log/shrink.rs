@@ -1,9 +1,9 @@
 //! Shrinks the journal files of the Raft log when the store has few writes.
 //!
-//! The `Log` appends new records to a *journal* file, and later copies those that are still needed
-//! to the sled database. There are two journals, which take turns: the *active* journal gets the
-//! new records, and the other may still hold older records. `journal_only` lists the records that
-//! are not in sled yet.
+//! The `Log` appends new records to a *journal* file, and later copies them to the sled database. A
+//! record in a journal is *needed* while the log still has it and sled does not. `journal_only`
+//! lists the needed records, oldest first. Two journals take turns: the *active* journal gets the
+//! new records, and the *other* journal may still hold older ones.
 //!
 //! Shrinking proceeds in steps. After each step the files are in a state that ordinary writes could
 //! also produce, except that they are shorter. A crash therefore needs no special recovery.
@@ -31,15 +31,16 @@ pub enum Shrink {
 }
 
 impl Log {
-    /// Returns the next step of shrinking. Waste of up to `slack` bytes is left alone. `Trim` frees
-    /// space at once, while `Drain` and `Switch` only prepare a later `Trim`, and need extra space
-    /// until then. `may_grow` says whether the disk has that space. A journal is *needed* while it
-    /// has records that sled lacks. The first of these steps that applies is chosen:
+    /// Returns the first of these steps that applies:
     ///
-    /// 1. `Drain`, if only a small part of the other journal is still needed.
-    /// 2. `Trim` of the other journal, if none of its records is needed.
-    /// 3. `Switch`, if the other journal is not needed, and the active one has a long unused start.
+    /// 1. `Drain`, if the other journal has needed records, but they fill only a small part of it.
+    /// 2. `Trim` of the other journal, if it has no needed records.
+    /// 3. `Switch`, if the other journal has no needed records, and the active one has a long
+    ///    unused start.
     /// 4. `Trim` of the active journal's unused end.
+    ///
+    /// Up to `slack` wasted bytes are tolerated. `Drain` and `Switch` use extra disk space until a
+    /// later `Trim`, so they are chosen only if `may_grow` is true.
     pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
         let (active, other) = (self.active, 1 - self.active);
         let active_end = self.journals[active].end();

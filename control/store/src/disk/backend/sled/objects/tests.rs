@@ -1,9 +1,8 @@
 //! Tests that objects which release 0.5.0 stored in sled can still be read and changed.
 //!
-//! An object is split into *pieces* of 4 KiB, and each is one *row* (key-value pair) of sled. 0.5.0
-//! put the object's whole key into each row, without escaping NUL. The current layout escapes NUL
-//! and hashes long keys, and converting an object to it is a *migration*. The tests build the old
-//! rows without the product's code.
+//! An object is stored in pieces of 4 KiB, each in one row (key-value pair) of sled. 0.5.0 put the
+//! object's key into the row's key unchanged. The current layout escapes NUL and hashes long keys,
+//! so old rows must be migrated. The tests build the old rows without the product's code.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,8 +86,7 @@ fn load(backend: &mut SledBackend) -> io::Result<Objects> {
 fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
     let mut expected = Objects::from([
         object("a", 3),
-        // This object's rows sort both before and between those of `a`. From piece 256 on, the
-        // index is large enough to sort after the second piece of `a`.
+        // The rows of this object and of `a` interleave: piece 256 sorts after piece 1 of `a`.
         object("a\0", 258),
         object("a\0\0", 1),
         // These sort between the pieces of `a`, and directly after them.
