@@ -1,10 +1,10 @@
 //! Stores the cluster ID and generation that a node belongs to, so that they survive a reboot (ADR
 //! 52).
 //!
-//! The generation rises when a cluster is restored from a snapshot or reset. The node reaches the
-//! servers through a local API load balancer, whose [`Fence`] holds the newest cluster that it has
-//! seen (`Fence::own`), and refuses servers of an older generation. The load balancer is a separate
-//! and unprivileged process, so the node daemon stores the cluster for it:
+//! The generation rises when a cluster is restored from a snapshot or reset, and the node must
+//! refuse servers of an older generation. The node's local API load balancer does that with a
+//! [`Fence`], whose field `own` is the newest cluster seen. The load balancer is an unprivileged
+//! process, so the node daemon stores the cluster for it:
 //!
 //! 1. The load balancer sees a newer generation. `report` writes it to a report file.
 //! 2. In the daemon, `store` takes the report file, and updates `cluster.json`.
@@ -54,9 +54,8 @@ impl PinnedCluster {
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Report {
-    /// The cluster that the load balancer accepts, or `None` if `cluster.json` already has it. The
-    /// administrator may delete that file to make the node forget the cluster. If every report
-    /// named the cluster, a report still in transit would make the daemon write the file again.
+    /// The cluster to store, or `None` if `cluster.json` already has it. Always sending the cluster
+    /// could recreate that file just after an administrator has deleted it.
     own: Option<PinnedCluster>,
     /// The addresses of the servers that the load balancer refuses for their older generation.
     refused: Vec<String>,
@@ -99,8 +98,8 @@ pub async fn report(
     let mut has_reported_empty = false;
     loop {
         let ca_pem = ca_updates.borrow().clone();
-        // The file is read only once in each iteration. If it were deleted between two reads, the
-        // old cluster would be reported as a change, and the daemon would write the file again.
+        // Read the file only once in each iteration. Otherwise a deletion between two reads would
+        // look like a new cluster, and the daemon would recreate the file.
         let file_content: Option<PinnedCluster> = read_json(cluster_file);
         let trusted_in_file = file_content
             .as_ref()

@@ -43,9 +43,8 @@ const ROTATION_DELAY: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 /// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
-/// The wait before each request for the services' credentials. With new credentials, the node
-/// starts a new DNS server and a new proxy. It may have just replaced those processes, so it first
-/// gives the old ones enough time to drain.
+/// The wait before each request for the services' credentials. New credentials make the node
+/// replace its DNS server and its proxy, and an earlier replacement must have time to drain.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -115,10 +114,9 @@ impl Renewal<'_> {
         }
     }
 
-    /// Requests and stores the services' credentials, unless a server of an earlier release still
-    /// runs. Such a server would not let a proxy with these credentials read the Ingresses' TLS
-    /// certificates. It does not sign the credentials either, so the node asks every server, and
-    /// returns `None` if any response lacks them.
+    /// Requests and stores the services' credentials. Returns `None` while a server of an earlier
+    /// release still runs, because that server would not let the proxy read TLS certificates with
+    /// them. To find such a server, the node asks all servers: an old one does not sign them.
     async fn obtain_service_credentials(&self, old: &Identity) -> Option<Identity> {
         let with_services = true;
         let requests = self.known_servers(old).into_iter().map(|server| {

@@ -164,7 +164,7 @@ impl Resident {
         let mut failures = Failures::default();
         let mut warning = None;
         let mut has_taken_over = false;
-        // An adopted process is not replaced for a new CA, so pass it the CA in its kubeconfig.
+        // A process that is already running may still have an old CA, so update its kubeconfig.
         if self.reloads_ca
             && let Err(error) = self.write_kubeconfig()
         {

@@ -139,9 +139,8 @@ impl<'a> Tunnels<'a> {
     async fn offer(&self, server: &str) -> anyhow::Result<(Duration, Vec<CancellationToken>)> {
         let stream =
             timeout(CONNECT_TIMEOUT, Box::pin(connect::tls(self.config, server))).await??;
-        // The offer lists the IDs of all open tunnels. The node may know one server by two URLs,
-        // and the server declines if it already has one of these tunnels. The node cannot tell
-        // which one that is, so it watches them all.
+        // The node may know one server by two URLs. So the offer lists all open tunnels, and the
+        // server declines if it has one of them. It does not say which, so all of them are watched.
         let (open_ids, mut close_signals): (Vec<_>, Vec<_>) = {
             let mut open = self.open.lock();
             open.retain(|entry| !entry.tunnel.closed().is_cancelled());

@@ -41,9 +41,9 @@ impl Sample {
     /// Whether a clock has jumped since `earlier`, so that the pods' tokens would be renewed too
     /// late.
     ///
-    /// A forward jump of only this machine's clock does not count. Such a jump only causes the
-    /// tokens to be renewed early. The caller reloads the daemon after a jump, which would do harm
-    /// in that case: new connections might reject the servers' certificates as expired.
+    /// The caller then reloads the daemon. A forward jump of only this machine's clock does not
+    /// count: it merely renews the tokens early, and after a reload, new connections might reject
+    /// the servers' certificates as expired.
     pub fn has_jumped_since(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
         let server_has_jumped = distance(self.server, earlier.server + elapsed) > MIN_JUMP;

@@ -38,9 +38,11 @@ impl Renewal<'_> {
         self.missing_address(&identity.server_cert).is_some()
     }
 
-    /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
-    /// old identity instead. Either return makes the daemon restart the node agent. That renews the
-    /// pods' tokens, which the jump may have made invalid.
+    /// Waits until renewal is due, and returns the new identity. The daemon then restarts the node
+    /// agent.
+    ///
+    /// A clock jump may invalidate the pods' tokens, which that restart renews. So after a jump,
+    /// this function returns the old identity.
     ///
     /// Each iteration has these steps:
     ///

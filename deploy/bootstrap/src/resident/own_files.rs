@@ -1,18 +1,16 @@
 //! Locates the files of a *resident* process: a helper of the node daemon, such as the DNS server,
 //! that runs as `caravel COMMAND`.
 //!
-//! The daemon keeps `COMMAND.pid` and `COMMAND.old` in the node's run directory. They identify the
-//! newest process and the predecessor that it is replacing. The resident cannot read the run
-//! directory, so the daemon copies both files to the resident's working directory, next to the
-//! resident's kubeconfig. The resident can write only to the subdirectory `out`.
+//! A resident cannot read the node's run directory, so the daemon copies what it needs into its
+//! working directory, beside its kubeconfig. The resident can write only to the subdirectory `out`.
 
 use super::directory::OUT;
 use caravel_lab::process::Process;
 use std::path::{Path, PathBuf};
 
-/// The name of the copy of `COMMAND.pid`.
+/// The file that identifies the newest process, a copy of `COMMAND.pid` in the run directory.
 pub(super) const NEWEST: &str = "pid";
-/// The name of the copy of `COMMAND.old`.
+/// The file that identifies the process that is being replaced, a copy of `COMMAND.old`.
 pub(super) const PREDECESSOR: &str = "old";
 /// The process's status file, which the daemon moves from `out` to `COMMAND.status`.
 pub(super) const STATUS: &str = "status";
@@ -51,9 +49,8 @@ impl OwnFiles<'_> {
         }
     }
 
-    /// Whether the process was started by a daemon of an earlier release, which passes
-    /// `COMMAND.kubeconfig` in the run directory. This happens after the binary was upgraded, if
-    /// the old daemon starts a resident before the daemon itself is restarted.
+    /// Whether the kubeconfig is `COMMAND.kubeconfig` in the run directory, as in earlier releases.
+    /// An old daemon that is still running after an upgrade starts the new binary in that way.
     fn is_in_run_directory(self) -> bool {
         self.0.extension().is_some()
     }
