@@ -1,11 +1,12 @@
 //! Converts the configuration file to flags. A key is a flag's name, a list becomes a repeated
 //! flag, and a boolean says whether a switch is present.
 //!
-//! Flags take precedence over the environment, and the environment over the file. All errors are
-//! reported at once, each with its line. The *daemons* are `server`, `node` and `up`. A key that
-//! none of them knows is an error. A key that belongs to another daemon is ignored, because the
-//! daemons share one file. Before all this, the keys, flags and environment variables of k3s are
-//! translated to Caravel's keys.
+//! Flags take precedence over the environment, and the environment over the file. The keys, flags
+//! and environment variables of k3s are accepted too, and translated to Caravel's keys.
+//!
+//! The *daemons* (`server`, `node` and `up`) share one file, so each ignores the keys of the
+//! others. A key that no daemon knows is an error. All errors are reported at once, with their
+//! lines.
 //!
 //! ```text
 //! node-label: [a=1, b=2]   becomes   --node-label=a=1 --node-label=b=2
@@ -118,10 +119,9 @@ impl Merged {
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .collect();
         let is_mentioned = |key: &str| {
-            // A key without a hyphen, such as `disable`, is also an ordinary word, so it normally
-            // counts only if the message writes it with `--`. The exception is the message that a
-            // cluster-wide setting differs from the cluster's value. Only cluster-wide settings
-            // have a `default_of`.
+            // A key such as `disable` is also an ordinary word, so it counts only as `--disable`.
+            // The bare key is enough if it has a hyphen, or if it is a cluster-wide setting
+            // (`default_of`) and the message says that it differs from the cluster's value.
             let is_distinct = key.contains('-')
                 || (default_of(key).is_some() && message.contains(&difference_prefix(key)));
             words
@@ -260,7 +260,7 @@ struct Overrides<'a> {
 impl Overrides<'_> {
     /// Whether `setting`, whose flag is `arg`, must be ignored.
     fn supersede(&self, setting: &Setting, arg: &Arg) -> bool {
-        // A list item that comes from a k3s setting is added to the flags on the command line.
+        // A k3s setting for a repeatable flag adds to the command line, instead of yielding to it.
         let adds_to_list = setting.is_from_k3s
             && matches!(arg.get_action(), ArgAction::Append)
             && !self.has_variable(arg);
@@ -342,12 +342,10 @@ pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
     daemon.map_or_else(Vec::new, |daemon| k3s::take_flags(args, at, daemon))
 }
 
-/// Collects the settings of k3s's variables, of the files and of k3s's flags, in ascending order of
-/// precedence.
+/// Returns the settings of k3s's variables, the files and k3s's flags, lowest precedence first.
 ///
-/// A machine that was installed with release 0.5.0 or earlier ignores drop-in files and k3s
-/// variables. On such a machine `files.ignored` is `Some`, and the second list names what was
-/// ignored.
+/// The second list names the drop-in files and k3s variables that were ignored. They are ignored
+/// only on a machine that was installed with release 0.5.0 or earlier.
 fn gather(
     words: &[&str],
     is_daemon: bool,
@@ -356,7 +354,7 @@ fn gather(
     read: Reader<'_>,
 ) -> Result<(Vec<Setting>, Vec<String>), FileError> {
     let lookup = |name: &str| std::env::var(name).ok().filter(|_| env(name));
-    // The flags are not parsed yet, so `given` searches the words, and then `CARAVEL_KEY`.
+    // The flags are not parsed yet, so `given` searches for `--key`, and then for `CARAVEL_KEY`.
     let given = |key: &str| {
         let variable = format!("CARAVEL_{}", key.to_uppercase().replace('-', "_"));
         flag_value(words, key).or_else(|| lookup(&variable))
@@ -369,9 +367,8 @@ fn gather(
         settings.retain(|setting| setting.key != flag.key || k3s::accumulates(&flag.key));
         settings.push(flag);
     }
-    // Only a daemon reads k3s's variables. Other commands, such as `snapshot restore`, repair a
-    // cluster from a shell, and a stray variable there must not make them fail. `k3s::variables`
-    // skips every key for which `is_set` is true.
+    // Only a daemon reads k3s's variables, because a stray variable in a shell must not break a
+    // repair such as `snapshot restore`. Other commands skip them by reporting every key as set.
     let is_set = |key: &str| !is_daemon || settings.iter().any(|setting| setting.key == key);
     let mut variables = k3s::variables(&lookup, &is_set);
     if let Some(mut ignored) = files.ignored {

@@ -191,19 +191,18 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
     let runtime = workers::runtime(&cli).context("start the runtime")?;
     let is_server = matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_));
     let work = Box::pin(async {
-        // In a server or node daemon, `installer` receives new binaries for upgrades. It is
-        // unrelated to `caravel install`, to which `start_report` reports.
-        let installer = daemons::upgrade::start(&cli.command)?;
+        // In a server or node daemon, `upgrader` receives new binaries and installs them.
+        let upgrader = daemons::upgrade::start(&cli.command)?;
         let state = caravel_agent::DaemonState::default();
         let command = Box::pin(run(cli.command, &cli.config, state.clone()));
-        match installer {
-            Some(installer) => {
+        match upgrader {
+            Some(upgrader) => {
                 let statuses = state.statuses.clone();
                 caravel_upgrade::readiness::watch_panics(move || statuses.panicked());
                 // Whenever the daemon's warnings are requested, check that its next start would
                 // succeed.
                 daemons::next_start::check_on_request();
-                daemons::upgrade::run(installer, start_report::during(&state, command)).await
+                daemons::upgrade::run(upgrader, start_report::during(&state, command)).await
             }
             None => command.await,
         }

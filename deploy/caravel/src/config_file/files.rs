@@ -8,9 +8,8 @@ use std::io::ErrorKind;
 
 pub(super) struct Files {
     pub settings: Vec<Setting>,
-    /// A machine that was installed with release 0.5.0 or earlier ignores drop-ins and the `K3S_*`
-    /// variables. On such a machine, this field lists the paths of the ignored drop-ins. On any
-    /// other machine, it is `None`.
+    /// The paths of the drop-ins, if this machine ignores drop-ins and the `K3S_*` variables. A
+    /// machine that was installed with release 0.5.0 or earlier does so.
     pub ignored: Option<Vec<String>>,
 }
 

@@ -3,12 +3,9 @@
 //! Such a setting is an error only for a server that is about to create a cluster. In every other
 //! case it is a warning, because the existing cluster works.
 //!
-//! In Caravel, a node is given its cluster's URL in the key `server`, and a joining server is given
-//! it in the key `join`. k3s uses the key `server` for both. A token that begins with `K10` was
-//! issued by an existing cluster. Any other token is a *chosen secret*, which the administrator
-//! made up.
-//!
-//! Throughout, `file` is the merged contents of the configuration files.
+//! `file` is the merged contents of the configuration files. A server and a node on one machine may
+//! share them. The node finds its cluster's URL in the key `server`, and a joining server finds it
+//! in the key `join`. k3s uses the key `server` for both.
 
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
@@ -18,18 +15,16 @@ use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// Lets a server join with `server` and `token`, as in k3s, by treating the key `server` as `join`.
-/// A server that has created its cluster, or is meant to create one, ignores the key `server`,
-/// because the key may be meant for a node on the same machine that shares the file.
-///
-/// A new server whose key `server` names another machine behaves as follows (`means_to_join`):
+/// Lets a server join with the keys `server` and `token`, as in k3s, by treating `server` as
+/// `join`. The key may instead be meant for a node that shares the file, so a new server decides by
+/// its other settings:
 ///
 /// ```text
-/// other settings                  without cluster-init   with cluster-init
-/// a chosen secret                 joins                  joins
-/// a K10 token                     joins                  creates a cluster
-/// a token file that is missing    joins                  creates a cluster
-/// no token, or server-token set   creates a cluster      creates a cluster
+/// other settings                     without cluster-init   with cluster-init
+/// a secret that the user chose       joins                  joins
+/// a token that a cluster issued      joins                  creates a cluster
+/// a token file that is missing       joins                  creates a cluster
+/// no token, or server-token is set   creates a cluster      creates a cluster
 /// ```
 pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let args = match command {
@@ -43,9 +38,8 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     if !names_only_other_machines(server, args) {
         return;
     }
-    // A founder, which is a server that has created or restored its cluster, never joins. Any other
-    // server that has been a member has joined before, so it joins again. For a new server, the
-    // table above decides.
+    // A server that created or restored its cluster (a *founder*) never joins. A server that has
+    // joined before joins again.
     if !is_founder(&args.server_data_dir, &args.etc_dir)
         && (has_been_member(args) || means_to_join(args))
     {
@@ -61,13 +55,11 @@ fn means_to_join(args: &ServerArgs) -> bool {
         return false;
     }
     match read_token(args) {
-        // A server with a token joins. If `cluster-init` is set too, k3s still joins, but Caravel
-        // 0.5.0 created a cluster. A file with a `K10` token may have been written for 0.5.0, so it
-        // still creates a cluster. 0.5.0 supported no chosen secrets, so those follow k3s.
+        // As in k3s, a secret that the user chose wins over `cluster-init`. An issued token does
+        // not: the file may date from Caravel 0.5.0, in which `cluster-init` won.
         Some(token) => !args.cluster_init || !is_issued_by_cluster(&token),
-        // There is no token yet, but a missing token file may be written later. So the server
-        // counts as joining, and fails to start until the file exists. That does not apply if the
-        // file is the one that this server writes itself, or if `cluster-init` is set.
+        // A missing token file may be written later, so the server counts as joining. It fails to
+        // start until the file exists.
         None => !args.cluster_init && args.join_token_file.is_some() && !token_file_is_own(args),
     }
 }
@@ -197,13 +189,13 @@ fn warn_server(args: &ServerArgs, file: &Merged) {
     }
 }
 
-/// Returns the key `server` if it suggests that this server was meant to join another machine,
-/// although it creates or has created a cluster of its own.
+/// Returns the key `server` if this server has a cluster of its own, or is about to create one, but
+/// was probably meant to join the machine in that key.
 pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
     let is_suspect = if has_started_before(args) {
-        // Playbooks for k3s add `server` to the first server once the others run, which is
-        // harmless. The key is suspect only if the first start was with release 0.5.0 or earlier,
-        // because those releases ignored the key and created a cluster.
+        // Release 0.5.0 and earlier ignored the key and created a cluster, so only a server that
+        // first started on such a release is suspect. Otherwise the key was added later, as k3s
+        // playbooks do, which is harmless.
         !args.cluster_init && is_from_early_release(&args.etc_dir)
     } else {
         // At the first start, the key is harmless only if it is clearly meant for a node that
@@ -227,9 +219,8 @@ pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<I
 }
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
-    // `pod-encryption` is a server's setting, but also appears in a file that all machines share.
-    // In that case the traffic is encrypted and the node has a WireGuard key, so there is no
-    // warning.
+    // `pod-encryption` is a server's setting. Do not warn if the node has a WireGuard key: the
+    // traffic is then encrypted, and the machines probably just share one file.
     let encryption = file
         .get("pod-encryption")
         .filter(|setting| setting.value == "wireguard");

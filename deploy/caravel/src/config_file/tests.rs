@@ -280,8 +280,8 @@ fn k3s_join_keys_create_no_second_cluster() {
         ("server", "server: https://127.0.0.1:6443\ntoken: t", Startup::DoesNotJoin),
         ("server", own_token_file, Startup::DoesNotJoin),
         ("up", token_file_not_yet_written, Startup::JoinsAsServer),
-        // With `cluster-init`, a server joins only if it has a made-up secret, as in k3s. With a
-        // missing token or a `K10` token it creates a cluster, as release 0.5.0 did.
+        // Despite `cluster-init`, a server joins if its token does not begin with `K10`, as in k3s.
+        // With a missing token or a `K10` token it creates a cluster, as release 0.5.0 did.
         ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Startup::DoesNotJoin),
         ("server", &format!("{join_keys}\ncluster-init: true"), Startup::JoinsAsServer),
         ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Startup::DoesNotJoin),
@@ -330,14 +330,14 @@ fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
 fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
     let up_to_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment.json");
     let after_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-    // `enrollment` is the membership record that a server writes at its first start. A server
-    // without one is about to create a cluster despite the key `server`, which is reported.
-    // Releases up to 0.5.0 ignored the key, so their servers may have created a cluster by mistake,
-    // unless `cluster-init` is set. With a later release, the key is taken as added afterwards.
+    // `enrollment` is the record that a server writes at its first start, which shows the release.
     for (enrollment, extra_line, is_reported) in [
+        // This new server is about to create a cluster despite the key `server`.
         (None, "", true),
         (None, "cluster-init: true", true),
+        // The key is taken to have been added after the first start, which is harmless.
         (Some(after_0_5_0), "", false),
+        // Releases up to 0.5.0 ignored the key, so the cluster may have been created by mistake.
         (Some(up_to_0_5_0), "", true),
         (Some(up_to_0_5_0), "cluster-init: true", false),
     ] {

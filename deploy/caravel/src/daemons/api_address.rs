@@ -17,9 +17,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How long a server stays a candidate after its last contact with the quorum. The time is longer
-/// than a leader election, so that an election does not move the address. It is short enough for
-/// another server to take the address over within three seconds of a failure.
+/// How long a server stays a candidate after its last contact with the quorum. A leader election
+/// must not move the address, but a failure must move it within three seconds.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1600);
 const TICK: Duration = Duration::from_millis(50);
 
@@ -115,7 +114,7 @@ impl Candidate {
                 let has_contact = last.is_some_and(|last| {
                     last.began.elapsed() < max_contact_age + last.allowance * 2
                 });
-                // `None` means that no other link is used if the address is on no local segment.
+                // `None`: announce the address only on a link whose subnet contains it.
                 let addresses = has_contact.then_some((address, None)).into_iter().collect();
                 let new = Announcements {
                     addresses,

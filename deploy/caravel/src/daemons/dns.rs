@@ -87,8 +87,8 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
         status.changed().await?;
         let current = status.borrow_and_update().clone();
         let predecessor = OwnFiles(&args.kubeconfig).predecessor();
-        // The daemon takes the file as proof that this process listens. And once a successor has
-        // started, this process must not overwrite the successor's status.
+        // Write the file only while listening, because the daemon takes the file as proof of that.
+        // A predecessor must not overwrite its successor's status.
         let is_predecessor = predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid);
         if !current.is_listening || is_predecessor {
             continue;
@@ -206,10 +206,8 @@ pub fn component(config: &NodeConfig, client: Config, memory_limit: u64) -> Comp
     })
 }
 
-/// Runs the node daemon's side of the replacement. `residents` has two channels to the task that
-/// writes the firewall rules. This function sends the ports to route to on `dns_ports`, and that
-/// task reports on `translated_to` which ports the applied rules route to. `Resident::run` stops
-/// the predecessor once `has_taken_over` returns true.
+/// Runs the node daemon's side of the replacement. `Resident::run` keeps the DNS process running,
+/// and stops its predecessor once `has_taken_over` returns true.
 async fn supervise(
     resident: Arc<Resident>,
     wanted: DnsPorts,
@@ -226,8 +224,7 @@ async fn supervise(
     let file = resident.run_dir.join("dns.status");
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
-    // `Resident::run` calls this after each of its checks. It also publishes the ports for the
-    // firewall rules, and turns the process's problems into warnings.
+    // `Resident::run` calls this periodically. It also turns the process's problems into warnings.
     let has_taken_over = move || {
         let serving = read_serving(&file);
         let writer = match &serving {
@@ -241,6 +238,7 @@ async fn supervise(
             predecessor.map(|old| old.pid.unsigned_abs()),
             writer,
         );
+        // Tell the task that writes the firewall rules which ports to route to.
         residents.dns_ports.send_if_modified(|published| {
             let has_changed = *published != ports;
             *published = ports;
@@ -258,7 +256,7 @@ async fn supervise(
                     .map(|(message, remedy)| Warning::problem(message, remedy)),
             );
         }
-        // The successor has taken over once it listens and the applied rules route to its ports.
+        // The successor listens. It has taken over once the applied firewall rules route to it.
         *residents.translated_to.borrow() == Some(wanted)
     };
     let is_needed = || true;

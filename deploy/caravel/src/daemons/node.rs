@@ -267,9 +267,8 @@ async fn run_with_identity(
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
-    // `remove_leftovers` deletes partly written files, so it must run after `delete_cache`.
-    // Otherwise `delete_cache` could find no trace of a partly written offline cache, and would
-    // leave that cache's encryption key on disk.
+    // Delete partly written files. This must follow `delete_cache`, which deletes the cache's
+    // encryption key only if it finds a cache, even a partly written one.
     caravel_agent::remove_leftovers(&config.data_dir);
     let api_clients = ApiClients {
         agent: config,
@@ -277,7 +276,7 @@ async fn run_with_identity(
         ingress: ingress_client,
         limits: limits.clone(),
     };
-    // This file pins the node to its cluster's ID.
+    // `cluster_file` identifies the node's cluster, so that another cluster's cache is never used.
     let cluster_file = servers.cluster_file();
     let mut components = vec![balancer];
     components.extend(servers.components(&client, port, balancer_status));

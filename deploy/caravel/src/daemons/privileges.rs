@@ -60,9 +60,9 @@ fn server_capabilities(args: &ServerArgs) -> Vec<Capability> {
     }
     keep.extend(capability_to_bind([args.https_listen_port, args.peer_port]));
     let data_dir = &args.server_data_dir;
-    // Holding the API's virtual IP needs network capabilities, and a server may inherit
-    // `--api-address` from its cluster. A server that is about to join does not know the cluster's
-    // settings yet, so it keeps the capabilities, and restarts once it has the settings.
+    // The API's virtual IP (`--api-address`) needs network capabilities. A server can inherit that
+    // setting from its cluster, so one that has not joined yet keeps them just in case. It restarts
+    // once it has the cluster's settings.
     let may_inherit = caravel_server::settings::cached_api_address(data_dir).is_some()
         || (!args.join.is_empty() && caravel_server::is_first_join(data_dir, &args.etc_dir));
     if args.cluster.api_address().is_some() || may_inherit {
@@ -90,8 +90,8 @@ pub(super) fn confine(
     also_keep: Option<Capability>,
 ) -> anyhow::Result<()> {
     raise_open_files();
-    // A node daemon of an earlier release passes no cgroup. Only root can read the files that such
-    // a daemon writes for its helpers, so this process stays unconfined.
+    // Without a cgroup argument, this process was started by a node daemon of an earlier release.
+    // It must stay root, because only root can read that daemon's files.
     let Some(cgroup) = &args.cgroup else {
         return Ok(());
     };

@@ -26,9 +26,8 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
     if let Some(name) = args.node.node_interface.as_deref()
         && is_address_detected
     {
-        // The address must be of the cluster's primary IP family, which this server may inherit
-        // from the cluster. That family is known only once the configuration is built, and building
-        // it needs an address. So the configuration is first built with a provisional address.
+        // The address must be of the cluster's primary IP family, which only the built
+        // configuration shows. Building needs an address, so build once with a provisional one.
         args.server.advertise_address = Some(of_interface(name, false).await?);
         let services = server::config(args.server.clone())?.cluster.service_cidr;
         let address = of_interface(name, services.primary().addr().is_ipv6()).await?;
@@ -52,7 +51,7 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
 pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let config = server_config(&args).await?;
     let detected_address = server::detects_address(&args.server).then_some(config.advertise);
-    if let Some(message) = other_than_node_ip(detected_address, &args.node.node_ip) {
+    if let Some(message) = node_ip_mismatch(detected_address, &args.node.node_ip) {
         let remedy =
             "set \"advertise-address\" to the address at which other machines reach this server";
         Warning::notice(message, remedy).until_restart();
@@ -154,7 +153,7 @@ fn control_plane_labeller(
 /// Returns a warning if the server advertises a `detected` address that is not its `node-ip`. k3s
 /// would advertise `node-ip`. Caravel does not, because earlier releases advertised the detected
 /// address, and other machines may depend on it.
-fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<String> {
+fn node_ip_mismatch(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<String> {
     let node_ip = node_ips.first()?;
     let detected = detected.filter(|address| !node_ips.contains(address))?;
     Some(format!(
@@ -206,9 +205,9 @@ mod tests {
     #[test]
     fn only_a_detected_address_that_differs_from_node_ip_is_reported() {
         let [one, other] = [1, 2].map(|host| IpAddr::from([192, 0, 2, host]));
-        assert!(other_than_node_ip(Some(one), &[other]).is_some());
-        assert_eq!(other_than_node_ip(Some(one), &[other, one]), None);
-        assert_eq!(other_than_node_ip(Some(one), &[]), None);
-        assert_eq!(other_than_node_ip(None, &[other]), None);
+        assert!(node_ip_mismatch(Some(one), &[other]).is_some());
+        assert_eq!(node_ip_mismatch(Some(one), &[other, one]), None);
+        assert_eq!(node_ip_mismatch(Some(one), &[]), None);
+        assert_eq!(node_ip_mismatch(None, &[other]), None);
     }
 }

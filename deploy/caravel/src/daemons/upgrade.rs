@@ -39,14 +39,14 @@ pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
     })))
 }
 
-/// Runs a daemon, which shuts down on [`installer::restart_requested`]. This process then becomes
-/// the supervisor of the new binary, unless it has also received a shutdown signal.
+/// Runs `daemon` until it exits. If it has exited for an upgrade, this process then becomes the
+/// supervisor of the new binary.
 pub async fn run(
     installer: &Installer,
     daemon: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
-    // Child processes that were started before this process last called `exec` must still be reaped
-    // when they exit.
+    // An upgrade restarts the daemon by `exec`, so the daemon may have inherited child processes.
+    // They must be reaped when they exit.
     let inherited = caravel_upgrade::children::inherited();
     let daemon_with_reaper = async {
         let reap = async {

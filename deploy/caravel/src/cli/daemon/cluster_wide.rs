@@ -169,10 +169,9 @@ fn flag(declaration: &Declaration) -> Arg {
     }
 }
 
-/// Handles the keys of the configuration file that turn a setting off. clap never sees those keys,
-/// because `false`, `[]` and `null` produce no flag. This function records the setting's default as
-/// an explicit value, so that the setting is not inherited. For example,
-/// `disable-kube-proxy: false` must win over the cluster's `true`.
+/// Keeps a setting that the configuration file turns off from being inherited. For example,
+/// `disable-kube-proxy: false` must win over the cluster's `true`. The values `false`, `[]` and
+/// `null` produce no flag for clap, so this records the setting's default as an explicit value.
 pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
@@ -185,8 +184,7 @@ pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[S
     };
     let mut defaults = Values::new();
     for Setting { key, value, .. } in file_settings {
-        // Collect the default of each cluster-wide key in the file. Skip a `null` if the default is
-        // not empty: that default would not turn the setting off, so the setting is inherited.
+        // A `null` turns a setting off only if its default is empty. Otherwise it is inherited.
         if let Some(default) = default_of(key)
             && (default.is_empty() || !value.is_null())
         {

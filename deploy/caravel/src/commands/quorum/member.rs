@@ -196,10 +196,9 @@ fn document(members: &MembersResponse) -> serde_json::Value {
     })
 }
 
-/// Returns the cluster-wide flags to put in a join command. If the cluster passes its settings on
-/// to new servers, most flags are unnecessary. The `FIXED` ones are included anyway, because the
-/// new server may run release 0.4.0, which inherits no settings, and these three settings cannot be
-/// corrected later.
+/// Returns the cluster-wide flags to put in a join command. If new servers inherit the settings,
+/// only the `FIXED` ones are included. These cannot be corrected later, and a server of release
+/// 0.4.0 would not inherit them.
 fn shared_flags(members: &MembersResponse) -> String {
     const FIXED: [&str; 3] = ["--cluster-cidr=", "--service-cidr=", "--cluster-domain="];
     let is_fixed = |flag: &str| FIXED.iter().any(|name| flag.starts_with(name));

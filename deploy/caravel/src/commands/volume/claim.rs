@@ -233,9 +233,9 @@ impl Claim {
         let key = request.annotation();
         let is_node_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
         let join_or_start = |active: Option<Operation>| -> Result<Operation> {
-            // If an operation is running, wait for it if it is the requested one, and fail if not.
-            // The exceptions are a backup and a listing, which the new operation replaces. A
-            // running backup may have captured the data before this command began.
+            // Join a running operation if it is the requested one, and otherwise fail. A backup or
+            // a listing is replaced instead, since it may have read the data before this command
+            // began.
             if let Some(active) = active
                 && !matches!(active.request, Request::Backup | Request::List)
             {

@@ -1,10 +1,9 @@
 //! Translates one key of k3s's configuration, by the table in `docs/reference/k3s.md`.
 //!
-//! Each row of the table gives a key its *fate*: it is kept, mapped or converted to a Caravel key,
-//! ignored as harmless, or refused. Some keys hold *entries* of the form `name=value`, which have
-//! rows of their own. The *scope* of an entry's row is the key that holds the entry, and the scope
-//! of the keys' own rows is `TOP_LEVEL_SCOPE`. For example, `kubelet-arg: max-pods=250` looks up
-//! `max-pods` in the scope `kubelet-arg`.
+//! A key's row gives its *fate*: the key is kept, turned into a Caravel key, ignored, or refused.
+//!
+//! Some keys hold *entries* of the form `name=value`, as in `kubelet-arg: max-pods=250`. The entry
+//! `max-pods` has a row of its own, which is looked up in the *scope* `kubelet-arg`.
 
 use super::table::{self, Fate, TOP_LEVEL_SCOPE};
 use caravel_api::cron::Schedule;
@@ -76,9 +75,8 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
             vec![set(key, fixed_value.unwrap_or(value))]
         }
         (Fate::Entries, _) => {
-            // Each value of a key such as `kubelet-arg` is one entry, even if it has commas. Only
-            // within an entry, such as `feature-gates=A=true,B=false`, do commas separate further
-            // entries.
+            // Commas separate only nested entries. `kubelet-arg: feature-gates=A=true,B=false` is
+            // one entry of `kubelet-arg`, with the two nested entries `A` and `B`.
             let commas_separate = scope != TOP_LEVEL_SCOPE;
             let entries = value.split(|letter: char| commas_separate && letter == ',');
             let entries = entries.filter(|entry| !entry.trim().is_empty()).map(split);

@@ -23,7 +23,7 @@ pub(in crate::config_file) fn take_flags(
     daemon_index: usize,
     daemon: &Command,
 ) -> Vec<Setting> {
-    let mut taken: Vec<Setting> = Vec::new();
+    let mut translated: Vec<Setting> = Vec::new();
     // Take all words after the subcommand out of `args`, and push back those that stay.
     let mut words = args.split_off(daemon_index + 1).into_iter().peekable();
     while let Some(word) = words.next() {
@@ -32,15 +32,13 @@ pub(in crate::config_file) fn take_flags(
             args.push(word);
             continue;
         };
-        // A daemon has no positional arguments, so the next word is another flag or this flag's
-        // value.
+        // A daemon has no positional arguments, so a next word without `-` is this flag's value.
         let next_word = words.peek().and_then(|next| next.to_str());
         let separate_value =
             next_word.filter(|next| inline_value.is_none() && !next.starts_with('-'));
         let has_separate_value = separate_value.is_some();
         let value = inline_value.or(separate_value).unwrap_or("true").to_owned();
-        // Decide whether clap would reject the flag although k3s accepts it. `find_flag` finds the
-        // flags that Caravel has.
+        // A flag needs translation if k3s accepts it and Caravel's command line would not.
         let needs_translation = match find_flag(daemon, key) {
             // `--disable` may name a component that only k3s has.
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
@@ -49,8 +47,7 @@ pub(in crate::config_file) fn take_flags(
             None => is_k3s_only(key),
         };
         if !needs_translation {
-            // The flag stays. If its value is the next word, the next iteration keeps that word
-            // too.
+            // Keep the flag. The next iteration keeps its separate value, if there is one.
             let suffix = inline_value
                 .map(|value| format!("={value}"))
                 .unwrap_or_default();
@@ -60,15 +57,15 @@ pub(in crate::config_file) fn take_flags(
         if has_separate_value {
             words.next();
         }
-        match taken.iter_mut().find(|setting| setting.key == key) {
+        match translated.iter_mut().find(|setting| setting.key == key) {
             Some(earlier) => earlier.append(value.into()),
-            None => taken.push(Setting {
+            None => translated.push(Setting {
                 is_from_k3s: true,
                 ..Setting::new(key, value.into(), "the command line")
             }),
         }
     }
-    taken
+    translated
 }
 
 /// The name of the long flag that `word` stands for, and the value after its `=`.
@@ -90,11 +87,10 @@ fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a
     Some((if is_join { "join" } else { key }, inline_value))
 }
 
-/// If k3s has `component` and Caravel does not, returns the notice that disabling it is
-/// unnecessary. The result is empty for any other component.
+/// Returns the notice that `component` need not be disabled, because only k3s has it. The result is
+/// empty for any other component.
 pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
-    // Look up the component among the table's rows for `disable`. `Harmless` is the outcome for a
-    // setting that has no effect in Caravel.
+    // `Harmless` is the table's verdict on a setting that has no effect in Caravel.
     let mut outcomes = fate::apply("disable", "disable", component.trim(), "");
     outcomes.retain(|outcome| matches!(outcome, fate::Outcome::Harmless { .. }));
     outcomes

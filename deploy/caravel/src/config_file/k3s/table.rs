@@ -1,11 +1,15 @@
 //! Parses the table that says how each setting of k3s is translated. The table is read from the
 //! manual's page `docs/reference/k3s.md`, so the manual and the program cannot disagree.
 //!
-//! A row has patterns, a [`Fate`] (how the setting is handled) and a text. A pattern is `name`,
-//! `name=value` or `prefix*`. A row's *scopes* are the names in backticks in the heading above it.
-//! For example, the rows in the scope `kubelet-arg` match the entries in the value of the key
-//! `kubelet-arg`. If the heading has no name in backticks, its rows match the keys of the
-//! configuration file.
+//! A row has patterns (`name`, `name=value` or `prefix*`), a [`Fate`] and a text. For example:
+//!
+//! ```text
+//! | `flannel-backend=vxlan` | mapped | `overlay: always` |
+//! ```
+//!
+//! A row's *scopes* say what it matches, and come from the heading above it. Under the heading
+//! `kubelet-arg`, rows match the entries of that setting. Under a heading without a name in
+//! backticks, rows match the keys of the configuration file.
 
 use std::sync::LazyLock;
 

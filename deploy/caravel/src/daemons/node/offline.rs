@@ -28,9 +28,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ApiClients, supervise_during};
 
-/// How long to wait for a server after a boot. This is shorter than the time for which static pods
-/// wait for a server. The cache is therefore in use before they start, and supplies their
-/// environment variables for Services.
+/// How long to wait for a server after a boot. Static pods wait longer, so the cache is in use
+/// before they start, and can supply their environment variables for Services.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
 /// How long to wait for a server after a restart of only the daemon. The firewall rules from before
 /// the restart still route to pods on other nodes. Switching to the cache would remove those
@@ -186,7 +185,7 @@ impl ModeSwitch {
     /// Returns the cache once no server has responded for `max_wait`. Without a cache, it never
     /// returns.
     async fn cache_after_outage(&self, max_wait: Duration) -> Snapshot {
-        // Check again and again while the servers respond. `WAIT_AT_BOOT` is only the pause here.
+        // Probe the servers until an outage lasts `max_wait`. `WAIT_AT_BOOT` is reused as a pause.
         loop {
             sleep(WAIT_AT_BOOT).await;
             if timeout(max_wait, self.until_reachable()).await.is_err() {

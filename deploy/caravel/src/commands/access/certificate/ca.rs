@@ -1,7 +1,5 @@
-//! `caravel certificate rotate-ca` and `caravel certificate ca`: the two steps of a CA rotation,
-//! and its progress. The first step adds a new CA, and `--finish` drops the old one. A [`CaHolder`]
-//! is the rotation state of one server or node. `plain` escapes control characters in text that
-//! comes from a server.
+//! `caravel certificate rotate-ca` rotates the CA in two steps: the first adds a new CA, and
+//! `--finish` drops the old one. `caravel certificate ca` shows the progress.
 
 use crate::cli::{AdminArgs, Output};
 use crate::commands::quorum::member::{self, refused};
@@ -111,6 +109,7 @@ fn explain(error: &tonic::Status) -> anyhow::Error {
     }
 }
 
+/// Each server and node, with its role. A [`CaHolder`] has its name and its rotation state.
 fn servers_and_nodes(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
     let servers = status.servers.iter().map(|machine| ("server", machine));
     servers.chain(status.nodes.iter().map(|machine| ("node", machine)))
@@ -145,6 +144,7 @@ fn state_name(state: State) -> &'static str {
     }
 }
 
+/// Formats the status. `plain` escapes control characters in the text that a server has sent.
 fn table(status: &CaStatusResponse) -> String {
     let mut text = format!("CA:     {}\n", plain(&status.ca));
     if !status.previous_ca.is_empty() {

@@ -46,10 +46,10 @@ pub async fn run(
     let mut positions = Positions::default();
     // The start of each current outage, by source.
     let mut outages = BTreeMap::new();
-    // The time from which the current search looked for lines.
-    let mut searched_since = searched_at;
-    // A search that reaches a limit, such as `--tail`, is *truncated*: it drops its oldest lines,
-    // up to the time `until`. A search after an outage must not print the lines dropped here.
+    // The start of the period that `matches` covers.
+    let mut period_start = searched_at;
+    // If the first search reached a limit such as `--tail`, it dropped the lines up to this time.
+    // Catching up after an outage must not print them either.
     let tail_cutoff = matches.truncated.map(|truncated| truncated.until);
     // The lines to print next. A round starts with the lines that the last round caught up on.
     let mut lines: Vec<Entry> = Vec::new();
@@ -64,7 +64,7 @@ pub async fn run(
         for (source, warning) in matches.missing_sources() {
             outages.entry(source).or_insert_with(|| {
                 warn(&warning);
-                searched_since
+                period_start
             });
         }
         lines.extend(positions.advance(matches, Instant::now()));
@@ -78,9 +78,9 @@ pub async fn run(
         lines.clear();
         tokio::time::sleep(INTERVAL).await;
         // The next search covers the time since the previous one began.
-        searched_since = searched_at;
+        period_start = searched_at;
         searched_at = Instant::now();
-        matches = search_with_retries(&mut search, &mut kubeconfig, searched_since).await?;
+        matches = search_with_retries(&mut search, &mut kubeconfig, period_start).await?;
         let missing_sources = matches.missing_sources();
         let mut recovered = outages.clone();
         recovered.retain(|source, _| !missing_sources.contains_key(source));

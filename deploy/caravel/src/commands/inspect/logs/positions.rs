@@ -74,8 +74,7 @@ impl Positions {
         self.newest = later(self.newest, last_returned);
         let truncated_until = matches.truncated.map(|truncated| truncated.until);
         self.skipped_until = later(self.skipped_until, truncated_until);
-        // Forget the logs that were last printed long before any time that a search reaches back
-        // to.
+        // Later searches reach back at most `MAX_AGE`, so forget the logs that are long idle.
         self.printed
             .retain(|_, (_, at)| now.duration_since(*at) < 2 * MAX_AGE);
         lines
@@ -83,9 +82,8 @@ impl Positions {
 
     /// Returns those of `lines` that are later than `after` and were not returned before.
     ///
-    /// This is also called for the lines that were missed while a node or namespace was
-    /// unavailable. Other searches may have moved `skipped_until` past those lines in the meantime.
-    /// So this function ignores `skipped_until`, and the caller passes the limit as `after`.
+    /// The limit is `after` instead of `skipped_until`, so that a caller can print the old lines
+    /// that were missed while a node or namespace was unavailable.
     pub fn catch_up(
         &mut self,
         mut lines: Vec<Entry>,

@@ -18,9 +18,8 @@ use std::path::Path;
 
 pub type Mapping = Map<String, Value>;
 
-/// The settings that may be wrong after a failed first join, and that a second `install` may
-/// therefore replace. The second key of a pair is an alternative way to give the same setting, and
-/// is removed together with the first. A key without an alternative is paired with itself.
+/// The settings that a second `install` may replace, because they may have made the first join
+/// fail. Each is paired with its alternative key, which is removed with it, or else with itself.
 const JOIN_KEYS: [(&str, &str); 8] = [
     ("server", "server"),
     ("join", "join"),
@@ -136,7 +135,6 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
         return before.to_owned();
     };
-    // A key is stale if the file and `settings` disagree on it, even if only one of them has it.
     // For example, a new `token` makes both the old `token` and the old `token-file` stale.
     let given = JOIN_KEYS
         .iter()
@@ -146,8 +144,7 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
         .filter(|key| expected.get(*key) != settings.get(*key))
         .collect();
     expected.retain(|key, _| !stale.contains(&key.as_str()));
-    // `expected` is now the desired mapping. The keys are removed line by line instead of printing
-    // that mapping, so that comments and formatting are kept.
+    // Edit the text instead of printing `expected`, so that comments and formatting are kept.
     let text = without_keys(before, &stale);
     // If removing lines did not give the expected mapping, the text is left unchanged. The function
     // `append_settings` then reports the conflict.
@@ -276,8 +273,7 @@ fn parse(
     let config_flag = format!("--config={}", path.display());
     let words = vec!["caravel".into(), config_flag.into(), command.into()];
     let is_variable_set = |_: &str| false;
-    // `merge` turns the settings of the file into flags. Its last argument is the function that
-    // reads the file. Here that function returns the text `config`, and does not use the disk.
+    // `merge` turns the file's settings into flags. The closure stands in for reading the file.
     let file = config_file::merge(words, &cli, &is_variable_set, &|_| Ok(config.to_owned()))?;
     let matches = cli.try_get_matches_from(&file.args);
     let matches = matches.map_err(|error| {

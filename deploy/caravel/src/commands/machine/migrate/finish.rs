@@ -22,7 +22,7 @@ pub async fn run(mut journal: Journal, yes: bool, config: &Path) -> Result<bool>
         "This deletes the old cluster's datastore, keys and manifests, so that it cannot be reverted to:"
     );
     print_lines(paths.iter().map(|path| format!("    {}", path.display())));
-    // The prompt omits its general warning of data loss, because the paths were just listed.
+    // `false` omits the prompt's own warning of data loss, because the paths were just listed.
     if !yes && !confirmed(false)? {
         println!("nothing was done");
         return Ok(false);

@@ -40,8 +40,8 @@ const IMAGE_ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
 /// How long the old API must fail to respond before a server concludes that the other old servers
 /// have stopped.
 const OLD_API_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an old server keeps running at the end of [`release`]. The other servers need that time
-/// to read the last announcement, before the old cluster loses its quorum.
+/// How long an old server keeps running once all servers have acknowledged the export. The others
+/// need that time to read the last announcement, before the old cluster loses its quorum.
 const LINGER: Duration = Duration::from_secs(1);
 const CANCELLED: &str =
     "the migration was cancelled on another server: run `caravel migrate revert` here too";
@@ -87,8 +87,8 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the journal of an interrupted migration or a new one. Returns `None` if the *survey*,
-/// which checks the machine and the cluster before a migration, has found and printed a blocker.
+/// Returns the journal of an interrupted migration, or of a new one. Returns `None` if the
+/// preflight checks (`survey`) have found and printed a blocker.
 async fn resume_or_begin(args: &MigrateArgs, config: &Path) -> Result<Option<Journal>> {
     if let Some(saved) = Journal::load()? {
         let journal = Box::pin(resume(saved, args, config)).await?;
@@ -140,9 +140,8 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
         "the migration began on this server: run the command without --server"
     );
     if journal.role == Role::FirstServer && !journal.done.contains(&Step::Release) {
-        // This migration may have been cancelled, and another server may have begun a new one. If
-        // this server went on, the other servers would take its outdated export for that of the new
-        // migration. So stop in that case.
+        // Stop if this migration was cancelled and another server has begun a new one. The other
+        // servers would otherwise mistake this server's outdated export for the new one.
         let api = old_api(&journal)?;
         ensure!(
             !freeze::is_superseded(&api, &journal.node).await,
@@ -270,9 +269,9 @@ async fn export_or_unfreeze(journal: &mut Journal, config: &Path) -> Result<()> 
 
 /// Waits until the first server runs Caravel.
 ///
-/// That happens only once all old servers have stopped. So a server that waits here runs a
-/// [`Witness`], a small listener on the old API's port, which tells the first server that this old
-/// server has stopped. On a machine that is only a node, the witness listens on no port.
+/// The first server does not start Caravel until all old servers have stopped. So a server that
+/// waits here reports its own stop through a [`Witness`], a small listener on the old API's port.
+/// On a machine that is only a node, the witness listens on no port.
 async fn await_caravel(journal: &Journal) -> Result<()> {
     let waiting = Box::pin(poll_while_pending(async || {
         let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;

@@ -3,10 +3,7 @@
 //! saved state of this machine's migration.
 //!
 //! The old cluster must not start while Caravel's containers may still run on any machine. No API
-//! server is up at that point. Instead, each machine runs a small server, the [`Witness`], on the
-//! API and kubelet ports that Caravel has freed. The witness's response is a [`Proof`] that the
-//! machine's containers have stopped. The last step *unfreezes* the old cluster: it removes the
-//! admission policy that has denied writes since the migration.
+//! server is up to confirm that they have stopped, so the machines tell each other directly.
 
 use super::{poll_while_pending, print_lines, read_config, waiting_for, write_config};
 use crate::commands::machine::uninstall::{self, confirmed};
@@ -141,6 +138,8 @@ async fn perform(
         RevertStep::AwaitMachines => {
             let mut urls = journal.cluster.api_urls.clone();
             urls.push(proof::KUBELET.to_owned());
+            // While it waits, this machine tells the others that its containers have stopped. The
+            // witness sends that *proof* on the API and kubelet ports, which Caravel has freed.
             let witness = Witness::of_caravel_stop(&urls).await;
             if journal.role == Role::Node {
                 witness.during(Box::pin(await_old_api(journal, skip))).await
@@ -156,6 +155,8 @@ async fn perform(
             containers::kill_own_containerd(&journal.installation);
             service::enable(&journal.installation).await
         }
+        // Remove the admission policy that has denied writes to the old cluster since the
+        // migration.
         RevertStep::Unfreeze => {
             poll_while_pending(async || {
                 // k3s writes its kubeconfig again when it starts.
@@ -195,9 +196,8 @@ async fn await_machines(journal: &Journal, skip: &[String]) -> Result<()> {
     })
     .await?;
     if cluster.servers.len() > 1 {
-        // Keep serving this server's proof, so that the other servers can fetch it once more. They
-        // cannot rely on this server's old API instead, because that may have no quorum until they
-        // have started too.
+        // Keep serving the proof until the other servers have polled once more. The old API cannot
+        // stand in for the proof, because it may have no quorum until they have started too.
         tokio::time::sleep(proof::TIMEOUT * 2).await;
     }
     Ok(())

@@ -100,9 +100,8 @@ pub(super) const ETC: &[&str] = &[
 pub(super) struct FilePattern {
     pub root: PathBuf,
     pub pattern: &'static str,
-    /// Directories that have an entry for each of Caravel's pods, named after the pod's UID. If
-    /// this list is not empty, a file matches only if its name ends in a UID that one of these
-    /// directories has.
+    /// Tells Caravel's pods from another kubelet's: a file matches only if one of these directories
+    /// has an entry for the pod UID that ends the file's name. An empty list turns this check off.
     pub pod_records: Vec<PathBuf>,
 }
 

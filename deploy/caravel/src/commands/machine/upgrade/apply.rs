@@ -58,9 +58,8 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let pending = plan.pending();
     if !pending.is_empty() {
         confirm(&args, pending.len())?;
-        // Never overwrite the datastore snapshot of an interrupted run. It was taken before any
-        // machine was upgraded, so it is the only one that the old binary can certainly restore.
-        // If the file exists, the new snapshot gets the default name instead.
+        // Never overwrite the snapshot of an interrupted run: it is the only one that the old
+        // binary can certainly restore. The new snapshot then gets the default name.
         let mut file = args.snapshot.clone();
         if let Some(earlier) = file.take_if(|file| file.exists()) {
             println!("{} exists, and is kept", earlier.display());

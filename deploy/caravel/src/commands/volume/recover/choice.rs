@@ -61,9 +61,9 @@ pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
     newest.collect()
 }
 
-/// Returns the backup with this ID, or else the newest. A claim that was re-created has backups of
-/// several volumes. If the newest volume has less than half the data of an earlier one, the newest
-/// volume may be an empty replacement, so this fails and the user must choose.
+/// Returns the backup with this ID, or else the newest. Without an ID, it fails if the claim was
+/// re-created and now has less than half the data of an earlier volume. The newest backup may then
+/// be of an empty replacement, so the user must choose.
 pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a Backup> {
     if let Some(id) = id {
         // restic's full ID begins with the short one.
@@ -351,17 +351,19 @@ mod tests {
             serde_json::from_value::<PersistentVolume>(volume).unwrap()
         };
         // `volumes` has the node, namespace and size of each existing volume. The new volume is in
-        // the namespace "own". In the first case the ready nodes tie, and the first one wins. In
-        // the last two, "small" loses by its volume of that namespace, and then by its total size.
+        // the namespace "own".
         for (volumes, bytes, expected) in [
+            // The ready nodes tie, and the first one wins.
             (vec![], 1, "small"),
             // Only the large node has room for 11 bytes.
             (vec![("large", "own", "1")], 11, "large"),
+            // "small" already has a volume of the namespace.
             (
                 vec![("small", "own", "1"), ("large", "other", "9")],
                 1,
                 "large",
             ),
+            // "small" has the larger total size of volumes.
             (
                 vec![("small", "other", "9"), ("large", "other", "1")],
                 1,

@@ -1,8 +1,7 @@
 //! Restarts one machine's daemon with the new binary, as a step of `caravel upgrade apply`.
 //!
 //! The binary first runs *on trial*: the machine rolls back to its old binary unless the trial is
-//! confirmed in time. While a server's status has the flag `must_lead`, its trial cannot be
-//! confirmed, because the server has yet to show that the new binary works as the Raft leader.
+//! confirmed in time.
 //!
 //! ```text
 //! Start -> Wait (until healthy for 5 s) -> Confirm -> Wait (until installed) -> Done
@@ -52,6 +51,7 @@ fn next_step(
     }
     match healthy_for {
         Some(_) if !status.on_trial => Step::Done,
+        // `must_lead` is set until a server has shown that the new binary works as the Raft leader.
         Some(time) if time >= MIN_HEALTHY_TIME && !status.must_lead => Step::Confirm,
         _ => Step::Wait,
     }

@@ -95,9 +95,8 @@ async fn inspect_node(
     } else {
         inspect(client, Daemon::Node(&node.name)).await?
     };
-    // A node is *on trial* if an interrupted upgrade left it running a binary that is not confirmed
-    // yet. That binary may be the reason why the node is not Ready. The node is therefore treated
-    // as if it had been Ready, so the upgrade requires it to become Ready again.
+    // The upgrade requires a node that was Ready to become Ready again. A node `on_trial` counts as
+    // one, because an interrupted upgrade left it on an unconfirmed binary that may have broken it.
     let was_ready = node.is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
     Ok(Machine {
         status,
