@@ -39,9 +39,10 @@ pub(crate) struct Node {
 /// The nodes that the checks use round-robin during one fault.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    /// The nodes other than the host with the fault. If that host is the only node, it is included.
+    /// The nodes that a check may run on: all but the faulty one, unless that is the only node.
     unaffected: Vec<Node>,
-    /// The nodes that a load balancer with health checks would use.
+    /// The nodes that a request may be sent to: those that would pass a load balancer's health
+    /// check.
     responding: Vec<Node>,
 }
 
@@ -195,12 +196,14 @@ mod tests {
                 "node-2 node-3",
                 "node-2 node-3",
             ),
+            // A node with a slow link still responds, but no check runs on it.
             (
                 "node-1 node-2 node-3:down",
                 Fault::SlowLink,
                 "node-2",
                 "node-1 node-2",
             ),
+            // The lab's only node is used despite its fault.
             ("node-1 not-in-lab", Fault::Isolate, "node-1", "node-1"),
         ] {
             let mut cluster = crate::snapshot::parse_snapshot(nodes);

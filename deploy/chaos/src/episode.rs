@@ -150,9 +150,7 @@ impl Runner<'_> {
             .await
     }
 
-    /// Waits until the checks are steady, and fails if they are not steady after `max_wait`. Pods
-    /// that are still starting may be the reason for failed checks. So `max_wait` counts from the
-    /// last time that a pod was starting, but only the first `--settle` seconds can extend it.
+    /// Waits until the checks are steady, and fails after `max_wait`.
     async fn await_baseline(
         &self,
         recording: &Mutex<Recording>,
@@ -165,6 +163,8 @@ impl Runner<'_> {
             self.or_interrupt(sleep(TICK)).await?;
             let (now, recording) = (self.now(), recording.lock());
             let is_starting = !recording.cluster.unready().is_empty();
+            // A starting pod may be why the checks fail, so it restarts `max_wait`. That applies
+            // only within the first `--settle` seconds.
             if is_starting && now - begun < self.options.settle.as_secs_f64() {
                 last_seen_starting = now;
             }
@@ -185,10 +185,9 @@ impl Runner<'_> {
     /// on when the cluster reacts, by marking the node NotReady or by finishing the node's drain.
     async fn hold(&self, step: &Step, recording: &Mutex<Recording>) -> anyhow::Result<()> {
         let begun = self.now();
-        // `reported_at` and `restarted_at` are seconds since `begun`. They space out the progress
-        // lines and the restarts of the daemon.
+        // The times of the last progress line and the last daemon restart, in seconds since
+        // `begun`.
         let (mut reported_at, mut restarted_at) = (0.0, 0.0);
-        // The cluster's reaction decides the default duration. Once seen, it is not read again.
         let mut reaction = Reaction::Awaited;
         loop {
             if reaction == Reaction::Awaited {

@@ -85,11 +85,9 @@ impl Statistics {
     }
 }
 
-/// Returns the starts and ends of the periods in which a check hung, and no other check passed.
-/// Only checks that passed in the end are considered.
-///
-/// A check's period begins at its start, or when the previous check passed if that is later. If a
-/// check runs from 1 to 9 and another passes at 4, the first check's period is from 4 to 9.
+/// Returns the start and end of each period in which a check hung before it passed. A period starts
+/// anew whenever another check passes: if one check runs from 1 to 9 and another passes at 4, the
+/// period is from 4 to 9.
 fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
     let mut passed = Vec::from_iter(samples.iter().filter(|sample| sample.error.is_none()));
     passed.sort_by(|one, other| one.end().total_cmp(&other.end()));
@@ -148,9 +146,12 @@ mod tests {
     fn gaps_and_recovery_follow_from_the_checks() {
         for (pattern, checks, failed_checks, longest_gap_seconds, recovery_seconds) in [
             ("", 0, 0, 0.0, Some(0.0)),
+            // A failure before the injection does not count.
             ("x.....", 4, 0, 0.0, Some(0.0)),
             ("..xx..", 4, 2, 2.5, Some(2.5)),
+            // The gaps are from 0 to 3.5 and from 5 to 6.5.
             ("..xxx..x..", 8, 4, 3.5, Some(6.5)),
+            // The last gap starts at 3, and is still open when the observation ends at 10.
             ("..x..xxx", 6, 4, 7.0, None),
         ] {
             let expected = Statistics {
