@@ -79,8 +79,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
             in_contact.insert(member.name.clone());
         }
     }
-    // Request the health of each server at its own URL, except of the connected server, which has
-    // already responded. Only voters and learners are current servers.
+    // Request each current server's health at its own URL. The connected one has responded already.
     let current_members = members
         .members
         .into_iter()
@@ -100,9 +99,8 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
         (member.name, health.await.map_err(|error| describe(&error)))
     });
     let servers = join_all(health_requests).await;
-    // An error of the next two RPCs counts as no rotation. A release without the RPC has no such
-    // rotation, and any other failure shows in the servers' health. *Sealing* is encryption at
-    // rest.
+    // Check for a rotation of the encryption key (the RPC `sealing`) or of the CA. An error counts
+    // as none: an old release has no such rotation, and other failures show in the servers' health.
     let encryption_keys = call(client.sealing(SealingRequest {})).await;
     let rotates_key = encryption_keys.is_ok_and(|keys| {
         let is_distributing_next_key = keys.next > 0;

@@ -19,7 +19,7 @@ enum Effect {
     /// The Ingress has an access rule for the whole host that the proxy cannot enforce, so every
     /// request for the host gets 403.
     DeniesAll,
-    /// Access rules, regular expressions and canaries may match requests that another rule served.
+    /// The annotations may apply to requests that another Ingress has served so far.
     MayReroute,
     None,
 }

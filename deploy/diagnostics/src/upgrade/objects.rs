@@ -155,8 +155,8 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
-    // The tables `CHANGES` have a rule for each change, and each rule is written for one kind. A
-    // rule for Pods must also find pod templates, so the object is checked in two views:
+    // Each behaviour change has a rule for one kind. A rule for Pods must also match pod templates,
+    // and a rule for Jobs must match Job templates. So the object is checked in two views:
     //
     //   object       as_pod                       as_workload
     //   Service      ("Service", the object)      the same

@@ -61,9 +61,8 @@ fn missing_releases(
         // Release 0.2.0 reports its version as 0.1.0. It can be recognized because it serves
         // RuntimeClasses.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
-        // The cluster may run an earlier development build with the same version number as this
-        // binary. If the cluster lacks a part of this binary's API, it may lack this release's
-        // changes too.
+        // An earlier development build has this binary's version, but only a part of its API. It
+        // may lack this release's changes.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
         _ => release > oldest,
     };

@@ -1,7 +1,4 @@
-//! The behaviour changes of release 0.5.0 that `caravel upgrade check` can detect on a single
-//! object. Each [`Change`] is the release, a kind, a predicate for the affected objects, and the
-//! message for the user. The kind `Pod` includes pod templates, and `Job` the templates of
-//! CronJobs. A message is printed next to an affected object, so "it" normally means that object.
+//! The behaviour changes of release 0.5.0 that `caravel upgrade check` can detect on one object.
 
 use super::changes::{Change, containers};
 use super::discovery::{items, text};
@@ -27,6 +24,9 @@ const NEW_ANNOTATIONS: &[&str] = &[
     "ssl-passthrough",
 ];
 
+/// Each row has the release, a kind, a predicate for the affected objects, and a message. The
+/// message is printed next to an affected object, so "it" normally means that object. The kind
+/// `Pod` includes pod templates, and `Job` includes the templates of CronJobs.
 pub const CHANGES: &[Change] = &[
     (
         RELEASE,

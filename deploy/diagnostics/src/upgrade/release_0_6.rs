@@ -168,8 +168,8 @@ fn is_address_wildcard(host: &str) -> bool {
         .is_some_and(|rest| format!("0.{rest}").parse::<Ipv4Addr>().is_ok())
 }
 
-/// An Ingress names the hosts of its rules. It also names those under `tls` if it has a rule
-/// without a host, or no rules at all.
+/// Whether the Ingress names a host for which no rule has paths. The hosts under `tls` count only
+/// if the Ingress has a rule without a host, or no rules at all.
 fn names_host_without_paths(ingress: &Value) -> bool {
     let host_of = |rule| text(rule, "/host");
     let names_tls_hosts = ingress["spec"]["rules"][0].is_null()

@@ -1,5 +1,5 @@
-//! Reads the clocks of the servers that fail the other requests of `caravel doctor`, and of the
-//! nodes without heartbeats, since a wrong clock may be the cause.
+//! Checks for `caravel doctor` whether a wrong clock explains why a server does not respond, or why
+//! a node sends no heartbeats.
 //!
 //! The request carries no credential and verifies no certificate, since with a wrong clock a
 //! credential or a certificate may seem expired. Only the `Date` header of the response is used.

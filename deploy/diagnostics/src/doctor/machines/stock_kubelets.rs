@@ -164,6 +164,7 @@ mod tests {
             ("v1.34.3", true, false, vec![Notice]),
             ("v1.34.3", false, false, vec![Notice, Warning]),
             ("v1.34.3", false, true, vec![Notice, Problem]),
+            // These kubelets are too old and too new.
             ("v1.33.0", true, false, vec![Notice, Warning]),
             ("v1.99.0", true, false, vec![Notice, Warning]),
         ] {
