@@ -16,10 +16,9 @@ const NONE: Option<&str> = None;
 /// Creates and pins the namespaces. `prepare` runs inside them, and `pin` returns the mount point
 /// for a namespace's name, such as `net`.
 ///
-/// The kernel refuses with EINVAL to pin a mount namespace unless its ID is higher than the ID of
-/// the caller's mount namespace. Linux 6.18 gives each CPU its own range of IDs, so a newer
-/// namespace can have a lower ID. In a container, success is only certain on the CPU that created
-/// the container's namespace. After EINVAL, each CPU is therefore tried in turn.
+/// Pinning can fail with EINVAL on some CPUs, so each CPU is then tried in turn. The kernel pins a
+/// mount namespace only if its ID is higher than that of the caller's, and Linux 6.18 gives each
+/// CPU its own range of IDs. The CPU that created the caller's mount namespace always works.
 pub fn create(
     prepare: &(impl Fn() -> anyhow::Result<()> + Sync),
     pin: &impl Fn(&str) -> PathBuf,

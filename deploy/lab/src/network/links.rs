@@ -7,13 +7,11 @@
 //! segment 1, 10.200.6.0/24   this machine .1, router .2, node-2 .102
 //! ```
 //!
-//! In a lab with NAT, a NAT router takes each node's place on the segment. The node moves to a
-//! private bridge, where its router is .1. The field `Host::nat` of both the node and its NAT
-//! router holds the router's address on the segment.
+//! In a lab with NAT, each node is on a private bridge behind its own NAT router. For both the node
+//! and that router, `Host::nat` holds the router's address on the segment.
 //!
-//! The `Record` describes the lab's hosts and subnets, and the `Layout` names its links and files.
-//! `nth(subnet, n)` is the subnet's nth address. Each step runs `ip -batch` or `nft -f`, because
-//! these tools are installed wherever a lab runs and their errors are readable.
+//! The `Record` lists the lab's hosts and subnets, and the `Layout` names its links and files. Each
+//! step runs `ip` or `nft`, which are installed wherever a lab runs and have readable errors.
 
 use crate::layout::Layout;
 use crate::network::nat;
@@ -161,8 +159,8 @@ pub(crate) fn links_of(
     }
 }
 
-/// The [dead end](Layout::dead_end) is a bridge that is always down, and so drops all frames of its
-/// links. This function creates that bridge unless it exists, and returns its name.
+/// Creates the [dead end](Layout::dead_end) unless it exists, and returns its name. It is a bridge
+/// that is always down, and so drops all frames of its links.
 pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
     let name = layout.dead_end();
     let created = ip(
