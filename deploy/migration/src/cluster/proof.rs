@@ -189,9 +189,8 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
 /// The machines on which Caravel's containers may still run during a revert. `machine_by_url` maps
 /// each probed URL to its machine.
 ///
-/// The result is empty if an old API server is running. Either Caravel then never started, or that
-/// server's machine has finished its revert, for which it needed a proof from every other machine.
-/// In both cases, none of Caravel's containers runs.
+/// The result is empty if an old API server is running. That shows that Caravel never started, or
+/// that the server's own revert has already had a proof from every machine.
 pub fn unproven<'a>(
     machine_by_url: &'a BTreeMap<String, String>,
     api_urls: &[String],
@@ -201,9 +200,8 @@ pub fn unproven<'a>(
     if api_urls.iter().any(|url| has(url, Proof::OldRunning)) {
         return BTreeSet::new();
     }
-    // One proof at any of a machine's URLs suffices: either Caravel has stopped there, or the old
-    // installation runs there instead. `OldStopped` is not enough, because Caravel may have started
-    // on that machine since.
+    // One proof at any of a machine's URLs suffices. `OldStopped` does not count, because Caravel
+    // may have started on that machine since.
     let mut machines = BTreeSet::from_iter(machine_by_url.values().map(String::as_str));
     for (url, machine) in machine_by_url {
         if has(url, Proof::CaravelStopped) || has(url, Proof::OldRunning) {

@@ -54,6 +54,7 @@ const TRAEFIK: &str = "deployments.apps kube-system/traefik {metadata: {annotati
 #[test]
 fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
     let rows = [
+        // The Pod and its ReplicaSet are dropped with the Deployment that owns them.
         (
             "pods kube-system/coredns-1-a {metadata: {ownerReferences: [{uid: coredns-1}]}}",
             Some(CoreDns),
@@ -66,6 +67,7 @@ fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
             "deployments.apps kube-system/coredns {metadata: {annotations: {ADDON=coredns}}}",
             Some(CoreDns),
         ),
+        // An object stays if one of its owners stays.
         (
             "configmaps a/shared {metadata: {ownerReferences: [{uid: coredns}, {uid: mine}]}}",
             None,
@@ -74,6 +76,7 @@ fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
             "deployments.apps a/mine {metadata: {annotations: {ADDON=mine}}}",
             None,
         ),
+        // k3s's StorageClass stays, because claims refer to it.
         (
             "storageclasses.storage.k8s.io local-path {metadata: {annotations: {ADDON=local-storage}}}",
             None,
@@ -86,6 +89,7 @@ fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
             "apiservices.apiregistration.k8s.io v1.a.example {spec: {service: {name: a}}}",
             None,
         ),
+        // Without a Service, this is one of the API server's own APIs.
         (
             "apiservices.apiregistration.k8s.io v1.apps",
             Some(ControlPlane),
@@ -102,10 +106,12 @@ fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
             "secrets kube-system/sh.helm.release.v1.traefik.v1 {metadata: {labels: {owner: helm, name: traefik}}}",
             Some(Traefik),
         ),
+        // A Traefik release outside `kube-system` is the user's.
         (
             "secrets a/sh.helm.release.v1.traefik.v1 {metadata: {labels: {owner: helm, name: traefik}}}",
             None,
         ),
+        // The migration itself has created this, to block writes to the old cluster.
         (
             "validatingadmissionpolicybindings.admissionregistration.k8s.io caravel-migration",
             Some(ControlPlane),
@@ -178,6 +184,7 @@ fn an_object_is_adapted_only_where_it_depends_on_the_old_installation() {
             "/spec",
             json!({"local": {"path": "/var/lib/caravel/node/volumes/pvc-1"}}),
         ),
+        // `storage2` is not k3s's directory `storage`, so the path is unchanged.
         (
             "persistentvolumes a {spec: {hostPath: {path: /var/lib/rancher/k3s/storage2/a}}}",
             "/spec",
