@@ -27,8 +27,8 @@ const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
 const EXTRA_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the list of series is fetched from Prometheus.
 const RELIST_PERIOD: Duration = Duration::from_secs(60);
-/// The initial reading of an adapter's clock. It is above zero because the nodes' samples can be
-/// older than this server's process, and times are unsigned.
+/// An adapter's clock starts at this value. Its times are unsigned, and must also cover samples
+/// that the nodes took before this process started.
 const CLOCK_START: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
@@ -184,19 +184,17 @@ impl Adapter {
             SeriesSource::Nodes(nodes) => nodes,
         };
         let query = Query::parse(text)?;
-        // `wants` names the series that the query reads. The loop registers them, and evaluates the
-        // query once every node has been asked for them. Until then it requests an extra round,
-        // and waits for the next response. Series that are already collected need no wait.
+        // `wants` names the series that the query reads. The query can be evaluated once every node
+        // has been asked for them. If they are new, the loop triggers an extra round and waits.
         let wants = query.wants();
         let deadline = Instant::now() + NEW_SERIES_WAIT;
         loop {
             // Subscribe before the check below, so that no response in between is missed.
             let node_responded = nodes.node_responded.notified();
             let now = self.clock_ms(Instant::now());
-            // Each newly wanted series gets the next number. `serial` is the highest number that
-            // this query needs, so a node that has reached `serial` was asked for all the query's
-            // series. Registering may block, because an evaluation on another thread can hold the
-            // lock for a long time.
+            // Register the series. They are numbered as they are first wanted, and `serial` is the
+            // highest number among this query's. This may block, because an evaluation on another
+            // thread can hold the lock for a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {

@@ -1,7 +1,6 @@
-//! The registry of the custom and external metrics that exist. It is built by applying *rules*, in
-//! prometheus-adapter's format, to the series that Prometheus or the nodes have. The series are
-//! grouped into *families*: the series of a [`Family`] have the same namespace, name and label
-//! names.
+//! Lists the custom and external metrics that exist. Rules in prometheus-adapter's format derive
+//! them from the series that Prometheus or the nodes have. A rule reads a [`Family`]: the series
+//! that have the same namespace, name and label names.
 //!
 //! ```text
 //! family   namespace shop, name http_requests_total, labels namespace and pod
@@ -60,8 +59,8 @@ pub struct MetricRegistry {
 /// the greatest candidate wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate<'a> {
-    /// False if the family is in another namespace and its rule reads only the requested namespace.
-    /// Such a family is the last resort.
+    /// Whether the rule's query can read this family for the requested namespace. A family that
+    /// it cannot read is the last resort.
     applies: bool,
     rule_index: usize,
     is_in_requested_namespace: bool,
@@ -164,9 +163,8 @@ impl MetricRegistry {
         metric: &str,
     ) -> Option<(Entry, String)> {
         let rules = &self.rules.custom;
-        // CRDs can be added and removed, so labels are mapped to kinds on each request.
-        // `label(rule)` returns the label that names objects of this kind, such as `pod` for Pods.
-        // It is computed at most once for each rule. Only a family with that label is usable.
+        // `label(rule)` is the label that names objects of this kind, such as `pod` for Pods. It is
+        // cached only for this request, because CRDs can be added and removed.
         let labels = vec![OnceCell::new(); rules.len()];
         let label = |rule: usize| {
             labels[rule]
@@ -196,12 +194,11 @@ impl MetricRegistry {
     }
 
     /// Finds the series and the rule from which a metric is computed, and returns them with the
-    /// rule's index. `sources_in` returns one namespace's rules and families for the metric. In
-    /// each namespace, the first of them that `is_usable` is a [`Candidate`].
+    /// rule's index. `sources_in` looks the metric up in one namespace. Each namespace's first
+    /// usable source is a [`Candidate`], and the best candidate wins.
     ///
-    /// A family of another namespace may be chosen if the rule is not namespaced, or if `namespace`
-    /// has no family for the metric. That does not expose the other namespace's values. The result
-    /// has only the series' name, and the rule's query decides which namespace is read.
+    /// The winner may come from another namespace. That exposes none of its values: only the
+    /// series' name is returned, and the rule's query decides which namespace is read.
     fn find<'a>(
         &'a self,
         rules: &[Rule],

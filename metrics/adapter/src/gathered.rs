@@ -1,10 +1,9 @@
 //! The leader's copy of the series that nodes have scraped from their pods. It holds only the
 //! newest response of each node.
 //!
-//! Nodes send values only for the series that queries use. A *want* is the name of such a series,
-//! with its namespace. New wants are numbered consecutively, and a want's number is its *serial*. A
-//! query is evaluated once every node was sent a request with the query's wants, and each of these
-//! requests has succeeded or failed:
+//! Nodes send values only for the series that queries use. A query registers a *want* (a series
+//! name and a namespace) for each of them, and gets a sequence number, its *serial*. The query then
+//! waits until every node has responded to a request with those wants, or has failed to:
 //!
 //! ```text
 //! want(shop, [hits_total])                  returns the serial 7
@@ -36,14 +35,14 @@ pub use wants::TooMany;
 const STALE_MS: u64 = 60_000;
 /// The memory limit for one namespace's values, from all nodes.
 const MAX_NAMESPACE_BYTES: usize = 128 << 20;
-/// A *family* is the series of one namespace that have the same name and the same label names. This
-/// value of [`Node::families_version`] makes a node send its list of families again.
+/// A value of [`Node::families_version`] that makes the node send its list again.
 const NO_FAMILIES: u64 = 0;
 
 #[derive(Debug, Default)]
 pub struct Gathered {
     nodes: HashMap<String, Node>,
-    /// All series that the nodes have, without values, grouped into families.
+    /// All series that the nodes have, without values. A *family* is the series of one namespace
+    /// that have the same name and the same label names.
     pub(crate) families: Families,
     wants: wants::Subscriptions,
     /// The memory in use by namespace: the sum of all nodes' [`Node::bytes`].
@@ -188,9 +187,7 @@ impl Gathered {
         node.pods.refresh(cluster, name, now);
         node.serial = Some(pending.serial);
         node.responded_at = now;
-        // Collect the wants that a limit has cut: those that did not fit into the request, and
-        // those that the node left out of its response. `store_pod` adds those that exceed the
-        // memory limit.
+        // Note the wants that did not fit into the request, or that the node left out.
         let omitted_by_node = answer
             .omitted
             .into_iter()

@@ -32,8 +32,8 @@ pub(super) struct Subscriptions {
 /// The state of one want.
 #[derive(Debug)]
 struct Subscription {
-    /// The want's sequence number. Each new want gets a higher one, so the newest serial at the
-    /// time of a request to a node tells which wants that request included.
+    /// Wants are numbered as they are added. A request to a node covers all wants up to the serial
+    /// that was the newest when the request was built.
     serial: u64,
     last_used: u64,
 }

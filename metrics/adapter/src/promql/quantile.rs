@@ -70,9 +70,12 @@ mod tests {
             (0.5, "1:10 2:20 inf:20", "1"),
             (0.75, "inf:20 2:20 1:10", "1.5"),
             (0.25, "1:10 2:20 inf:20", "0.5"),
+            // The rank falls into the `+Inf` bucket.
             (0.95, "1:10 2:10 inf:20", "2"),
+            // Equal bounds are added up, and the falling count 8 is raised to 10.
             (0.75, "1:5 1.0:5 2:20 inf:20", "1.5"),
             (0.75, "1:10 2:8 3:20 inf:20", "2.5"),
+            // A first bucket with a negative bound is not interpolated.
             (0.1, "-1:10 inf:20", "-1"),
             (0.5, "1:0 inf:0", "NaN"),
             (0.5, "1:1 2:2", "NaN"),

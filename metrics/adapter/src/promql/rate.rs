@@ -36,10 +36,7 @@ pub(super) fn apply_range_function(
 
 /// Returns the increase of a counter within the range. A decrease counts as a reset to zero.
 ///
-/// The samples rarely reach the edges of the range, so the result is extrapolated to them. If the
-/// gap to an edge is clearly longer than a *step* (the time between two samples), the series is
-/// assumed to start or end there, and is extrapolated by only half a step. The series is never
-/// extrapolated back past the time at which the counter would have been zero.
+/// The samples rarely reach the edges of the range, so the result is extrapolated to them.
 ///
 /// For example, with a range of 60 s:
 ///
@@ -65,18 +62,19 @@ fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let covered = seconds(oldest_age.checked_sub(*newest_age).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
     let average_step = covered / steps as f64;
-    // A node takes extra samples after a sharp rise in load, which shortens the average step. An
-    // ordinary gap at an edge would then look like missing scrapes. So use the longest step
-    // instead, up to the scrape period.
+    // A *step* is the usual time between two samples. The average can be too short, because a node
+    // takes extra samples after a sharp rise in load. So use the longest, up to the scrape period.
     let longest = points
         .array_windows::<2>()
         .map(|[(earlier_age, _), (later_age, _)]| earlier_age.saturating_sub(*later_age))
         .max();
     let step = average_step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
-    // `before` and `after` are the seconds that are added at the range's start and at its end.
+    // Returns the seconds to add at one edge of the range. A gap that is clearly longer than a step
+    // means that the series starts or ends there, so only half a step is added.
     let extrapolation = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
     let mut before = extrapolation(seconds(range_ms.saturating_sub(*oldest_age)));
     if growth > 0.0 && *first >= 0.0 {
+        // Do not extrapolate back past the time at which the counter was zero.
         let seconds_since_zero = covered * first / growth;
         before = before.min(seconds_since_zero);
     }

@@ -127,9 +127,8 @@ impl Template {
                 Part::Field(MATCHERS) => query += &matchers,
                 Part::Field(GROUP_BY) => query += group_by,
                 Part::Field(_) => {}
-                // If a label has several conditions, take the last. The conditions for the
-                // request's namespace and object names come after those from the client's label
-                // selector, so the selector cannot override them.
+                // Take the label's last condition. The client's label selector comes first, and
+                // must not override the request's namespace or object names.
                 Part::Values(label) => {
                     let found = conditions
                         .iter()
