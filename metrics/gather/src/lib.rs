@@ -1,11 +1,10 @@
 //! Runs on the leader, and scrapes every node's metrics every 15 seconds, over one persistent
 //! connection per node.
 //!
-//! A *round* scrapes all metrics endpoints of one node. Each endpoint has a handler, which
-//! implements [`EndpointHandler`] and stores the responses. Each node has its own task, so a dead or slow
-//! node delays no other, and the rounds of all nodes begin within a few seconds of each other. An
-//! *extra round* runs outside the schedule, when new data is needed at once. It scrapes only the
-//! endpoints for which [`EndpointHandler::is_in_extra_rounds`] is true.
+//! A *round* scrapes all metrics endpoints of one node, and passes each response to the endpoint's
+//! [`EndpointHandler`]. An *extra round* runs outside the schedule, when new data is needed at
+//! once. Each node has its own task, so a dead or slow node delays no other, and the rounds of all
+//! nodes begin within a few seconds of each other.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.

@@ -1,9 +1,8 @@
-//! The leader keeps a long poll open to each node, and the node responds when its load changes (ADR
-//! 62).
+//! Lets the leader notice a change in a node's load before the next scrape is due (ADR 62).
 //!
-//! A *round* is one scrape of a node's metrics, which happens every 15 seconds. The poll covers the
-//! time between rounds, on its own connection. The poll's response can trigger an *extra round*,
-//! outside the schedule.
+//! A *round* is one scrape of a node's metrics, every 15 seconds. Meanwhile the leader keeps a long
+//! poll open on another connection. The node responds when its load changes, which can trigger an
+//! extra round.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Runs one scrape task for each node, started and stopped as nodes are added and deleted.
 //!
-//! A *round* scrapes all metrics *endpoints* of one node. Each endpoint, such as
-//! `/metrics/resource`, has a handler that stores its responses. The handlers implement
-//! [`EndpointHandler`]. An *extra round* runs outside the schedule. It runs for all nodes when a query
-//! needs new series, and for one node when that node reports a change in load through the
-//! [`Listener`]'s long poll.
+//! A *round* scrapes each metrics endpoint of one node, such as `/metrics/resource`, and passes the
+//! response to that endpoint's [`EndpointHandler`].
+//!
+//! Regular rounds follow a schedule. An *extra round* runs in between, when a query needs new
+//! series or a node reports a change in load. The [`Listener`] long-polls for those reports.
 //!
 //! ```text
 //! gather              keeps one task for each node
@@ -246,9 +246,8 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
         after_round
             .extend(std::iter::from_fn(|| requests.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
         let began = Instant::now();
-        // A new leader serves no metrics until every node has answered or failed. One of the nodes
-        // may be dead, such as the previous leader's machine. The first round therefore has a short
-        // time limit, so that such a node fails soon.
+        // The first round has a short time limit, because a new leader serves no metrics until
+        // every node has answered or failed. A dead node must therefore fail soon.
         let time_limit = if regular_rounds == 0 {
             schedule::SECOND_ROUND_DELAY
         } else {

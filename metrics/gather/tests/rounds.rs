@@ -1,9 +1,7 @@
 //! Tests the gatherer, which periodically scrapes every node's metrics, with healthy and faulty
 //! nodes over real TLS on loopback. A *round* is one scrape of all nodes.
 //!
-//! The gatherer passes the responses of each endpoint to a handler, which implements `EndpointHandler`.
-//! `Progress::is_known` is true while a gatherer runs and every node has been scraped twice or has
-//! failed.
+//! `Progress::is_known` becomes true once every node has been scraped twice or has failed.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
