@@ -23,9 +23,8 @@ pub type Labels = BTreeMap<String, String>;
 
 /// The size limit of the labels of one series or target, while rules are applied to them.
 const MAX_LABEL_BYTES: usize = 32 * 1024;
-/// The bytes that are added to [`Relabeler::size`] for each large character class that a regular
-/// expression matches case-insensitively. Case-folding such a class takes as long as compiling an
-/// expression of this size.
+/// Case-folding a large character class, as in `(?i)[\Wa]`, is slow. Each such class is charged to
+/// [`Relabeler::size`] like an expression of this size, which takes as long to compile.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
 const MAX_FOLDED_CLASSES: usize = 16;
 const SMALL_REGEX_BYTES: usize = 8 << 10;

@@ -73,6 +73,7 @@ impl Detector {
         }
         self.samples.push_back(sample);
         self.age_burst_peak();
+        // Ignore `burst_peak` here, so that a repeated burst is remembered for another hour.
         self.watch_for_burst(sample, recent_threshold);
         let burst_threshold = self.burst_peak * RISE_FACTOR + margin;
         let threshold = recent_threshold.max(burst_threshold);
@@ -96,9 +97,7 @@ impl Detector {
         }
     }
 
-    /// Decides whether a rise was a burst, `BURST_TICKS` after it began. `threshold` ignores
-    /// `burst_peak`. So a repeated burst is watched although it is not reported, and it is then
-    /// remembered for another hour. With a margin of 5:
+    /// Decides whether a rise was a burst, `BURST_TICKS` after it began. With a margin of 5:
     ///
     /// ```text
     /// tick 0     the sample 90 exceeds the threshold 5   the rise is watched

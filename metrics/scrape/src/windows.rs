@@ -1,9 +1,8 @@
 //! Stores the recent samples that a node has scraped from its pods. The leader requests them to
 //! serve the custom metrics API.
 //!
-//! A *page* is one metrics endpoint of a pod. Each page has a *window*: the times of its recent
-//! scrapes, and for each of its series one value per time. A window reaches back as far as the
-//! longest range in the queries of the custom metrics rules, such as `[5m]`.
+//! A *page* is one metrics endpoint of a pod. Its *window* is a table of its recent scrapes, which
+//! reaches back as far as the longest query range in the custom metrics rules, such as `[5m]`:
 //!
 //! ```text
 //! times          0 s   15 s      30 s

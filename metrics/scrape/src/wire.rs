@@ -255,9 +255,8 @@ impl Answer {
         const PODS: u64 = 3;
         const OMITTED: u64 = 4;
         let mut overhead = 0;
-        // `fields` yields the tag and the value of each field. A field that it cannot parse, such
-        // as a protobuf group, must be an error. Otherwise `prost` would skip that field, and then
-        // decode the rest of the body, whose overhead has not been counted.
+        // A field that cannot be parsed here, such as a protobuf group, must be an error. `prost`
+        // would skip it and decode the rest of the body, whose overhead has not been counted.
         for field in fields(&body) {
             let (outer_tag, message) = field?;
             if !matches!(outer_tag, FAMILIES | PODS | OMITTED) {

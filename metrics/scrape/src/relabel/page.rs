@@ -1,7 +1,7 @@
-//! Applies the settings of a *monitor* (a ServiceMonitor or PodMonitor) to each series of a *page*,
-//! the response to one scrape. It adds the monitor's labels, applies its `metricRelabelings` and
-//! checks its limits. [`Monitored`] holds those settings for one target. Upstream:
-//! mutateSampleLabels and verifyLabelLimits in github.com/prometheus/prometheus/scrape/scrape.go.
+//! Applies a ServiceMonitor or PodMonitor to each series of one scrape: adds the monitor's labels,
+//! applies its `metricRelabelings` and checks its limits. [`Monitored`] holds those settings.
+//!
+//! Upstream: mutateSampleLabels and verifyLabelLimits in Prometheus' `scrape/scrape.go`.
 
 use super::{Labels, Relabeler, apply};
 use crate::exposition::{self, ExposedLabels};

@@ -5,9 +5,8 @@
 //!   the same label names.
 //! - The values of the *wanted* series, which are those that the leader's queries use.
 //!
-//! A `Window` holds the recent samples of one metrics endpoint. `Windows` has all the windows of
-//! this node. `list_families` builds the first part. For the second, `split_wanted` selects the
-//! series that fit, and `copy_values` copies them from each window.
+//! A `Window` holds the recent samples of one metrics endpoint, and `Windows` has all of this
+//! node's. The entry point is [`Windows::answer`].
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;

@@ -1,13 +1,11 @@
 //! Limits the number of series that a node keeps for one pod, and for all its pods.
 //!
-//! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. Each page
-//! counts toward the limits with its [`cost`], which is about its number of series.
+//! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. A page's
+//! [`cost`] is roughly its number of series.
 //!
-//! A namespace may use all of the node's free quota. When the node is full, a namespace that uses
-//! less of the quota evicts pages of the namespace that uses the most. Each namespace can therefore
-//! always get an equal share. For example, namespace `a` uses all 100,000, and `b` scrapes a page
-//! that costs 10,000. Pages of `a` are evicted until that page fits. If `a` then scrapes an evicted
-//! page again, the scrape fails, because no namespace uses more than `a`.
+//! One namespace may use the node's whole quota while no other needs it. When the node is full, a
+//! new scrape evicts pages of the namespace that uses the most, so each namespace can always get an
+//! equal share. If the scrape belongs to that largest namespace itself, it fails.
 
 use std::collections::BTreeMap;
 
@@ -36,10 +34,11 @@ pub enum QuotaError {
     Namespace,
 }
 
-/// How much of a scrape fits into the quota.
+/// How much of a page fits into the quota. A series has *vanished* if the page's window still has
+/// it, but the new scrape does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuotaFit {
-    /// The new scrape fits, together with the series that only the page's earlier scrapes had.
+    /// The new scrape fits, and so do the vanished series.
     WithVanishedSeries,
     /// Only the series of the new scrape fit, so the page's vanished series must be dropped.
     NewScrapeOnly,
@@ -64,8 +63,7 @@ impl Windows {
     ) -> Result<QuotaFit, QuotaError> {
         let window = self.by_key.get(&page.key);
         let earlier = window.into_iter().flat_map(|window| window.series.keys());
-        // A series has *vanished* if the window has it but this scrape does not. Try to make room
-        // for those too, and otherwise only for the scrape's own series.
+        // Try to make room for the vanished series too, and otherwise only for the new scrape.
         let vanished = earlier.filter(|series| !scrape.contains_key(series));
         let cost_with_vanished = cost(page, scrape.keys().chain(vanished));
         let (quota_fit, victims) = match self.victims(page, cost_with_vanished) {
