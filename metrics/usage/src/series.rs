@@ -13,9 +13,8 @@
 
 use std::time::Duration;
 
-/// The minimum age at which a new container gets a rate from a single sample. One sample is enough
-/// because the counter was zero when the container started. A container that is older than the
-/// scrape period needs two samples.
+/// A new container gets a rate from its first sample, since its counter started at zero. The
+/// container must be at least this old.
 const MIN_FRESH_AGE: Duration = Duration::from_secs(10);
 /// How far a node's clock may differ from this server's over one interval. Beyond that, the node's
 /// clock is assumed to have jumped.

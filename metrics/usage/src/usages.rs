@@ -20,9 +20,7 @@ const MAX_AGE: Duration = Duration::from_secs(40);
 /// The size limit of a response, enough for about 10,000 containers.
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// For this long after a rise was reported, a scrape does not replace the rate that came with the
-/// rise. The new rate would cover only the time since the rise, and over so short an interval it
-/// would be noise.
+/// How long a pod's scrapes are ignored after a rise. A rate over a shorter time would be noise.
 ///
 /// ```text
 /// 115 s   scrape   the pod is idle
@@ -144,16 +142,14 @@ struct Pod {
 
 impl Pod {
     /// Builds the pod's state after a scrape. `points` has the new sample of each container.
-    /// `since_scrape` is the time since the previous scrape, as a `Gap`: a lower and an upper
-    /// bound.
+    /// `since_scrape` has a lower and an upper bound on the time since the previous scrape.
     fn next(
         previous: Option<&Self>,
         points: &PodPoints<'_>,
         answer: &Answer,
         since_scrape: Option<Gap>,
     ) -> Self {
-        // The pod's last sample normally came with the previous scrape. If it came with a rise
-        // instead, ignore a scrape that follows too soon, and otherwise measure from the rise.
+        // The new rate covers the time since the last sample, which came with a scrape or a rise.
         let mut since_sample = since_scrape;
         if let Some(previous) = previous
             && let Some(reported) = previous.rise_reported
