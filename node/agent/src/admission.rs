@@ -290,6 +290,7 @@ mod tests {
                 tolerating(requesting(json!({"memory": "2Gi"}))),
                 Some(("OutOfmemory", memory)),
             ),
+            // An extended resource that the node does not advertise is not checked.
             (tolerating(requesting(json!({"x.io/z": "5"}))), None),
             (
                 tolerating(requesting(json!({"x.io/y": "2"}))),
@@ -311,10 +312,12 @@ mod tests {
                 affinity(json!({"key": "cores", "operator": "DoesNotExist"})),
                 Some(("NodeAffinity", affinity_mismatch)),
             ),
+            // An unknown operator matches no node.
             (
                 affinity(json!({"key": "cores", "operator": "Near"})),
                 Some(("NodeAffinity", affinity_mismatch)),
             ),
+            // Another pod has port 80 of 10.0.0.1. An empty IP stands for all addresses.
             (tolerating(with_host_port(80, "10.0.0.2")), None),
             (
                 tolerating(with_host_port(80, "")),

@@ -35,8 +35,8 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     let mut list = List::default();
 
     list.add(assembly.component_health());
-    // The Lease renewer needs no gate, because it waits for registration itself. It skips that wait
-    // if a running pod has opted in to fencing, since such a pod is killed when the renewals stop.
+    // The Lease renewer has no gate, because pods that use fencing are killed if the renewals stop.
+    // Unless such a pod is running, the renewer itself waits for registration.
     list.add((!assembly.config.is_offline()).then(|| assembly.lease()));
     list.add(assembly.image_import());
     // Resumes the pods that an interrupted volume backup left paused.

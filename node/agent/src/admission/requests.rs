@@ -61,8 +61,7 @@ mod tests {
     #[test]
     fn effective_requests_are_the_peak() {
         let container = |cpu: &str, policy: Option<&str>| json!({"name": "c", "restartPolicy": policy, "resources": {"requests": {"cpu": cpu}}});
-        // A sidecar (`Always`) runs beside both the later init containers and the app containers.
-        // Pod-level requests replace those of the containers. `cpu` is in millicores.
+        // A sidecar (`Always`) runs beside the later init containers and the app containers.
         for (spec, cpu) in [
             (
                 json!({"containers": [container("1", None), container("500m", None)]}),
@@ -74,14 +73,17 @@ mod tests {
             ),
             (
                 json!({"containers": [container("1", None)], "initContainers": [container("1", Some("Always")), container("500m", None)]}),
+                // The sidecar plus the app container.
                 2000,
             ),
             (
                 json!({"containers": [container("1", None)], "initContainers": [container("1", Some("Always")), container("2", None)]}),
+                // The sidecar plus the init container.
                 3000,
             ),
             (
                 json!({"containers": [container("1", None)], "resources": {"requests": {"cpu": "4"}}, "overhead": {"cpu": "100m"}}),
+                // The pod-level request plus the overhead.
                 4100,
             ),
             (Value::Null, 0),

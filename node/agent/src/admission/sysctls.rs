@@ -95,6 +95,7 @@ mod tests {
                 "",
                 Some("\"kernel.msgmnb\" not allowlisted"),
             ),
+            // This is the allowed `net/ipv4/conf/eth0.1/rp_filter`, with `.` and `/` swapped.
             (&custom_list, "net.ipv4.conf.eth0/1.rp_filter", "", None),
             (
                 &custom_list,

@@ -1,9 +1,6 @@
-//! Assembles the node agent's components that import, share and remove images, and the CRI server.
-//! [`Assembly`] holds the configuration and the handles that all components share.
-//!
-//! A *component* is a named task of the daemon, which a supervisor watches and restarts. The node
-//! stays Ready if an *auxiliary* component fails. The functions that return an `Option` return
-//! `None` if the platform has no image store, as in a simulation.
+//! Builds the node agent's supervised tasks (components) for importing, sharing and removing
+//! images, for eviction, and for the CRI server. A function returns `None` if its task needs an
+//! image store and the platform has none, as in a simulation.
 
 use std::sync::Arc;
 
@@ -30,7 +27,8 @@ impl Assembly {
             imported: self.gates.images_imported.clone(),
         };
         let component = Component::restarting("image-import", inputs, ImageFiles::run);
-        // Unpacking an archive can block for long, which must not count as a stall.
+        // Unpacking an archive can block for long, which must not count as a stall. `auxiliary`
+        // keeps the node Ready if this component fails.
         Some(component.may_block().auxiliary())
     }
 

@@ -1,7 +1,7 @@
 //! Assembles the components that manage the machine and its Node object.
 //!
 //! A *component* is a named task of the daemon, which a supervisor watches. `Assembly` holds the
-//! handles that components share, and each method here builds one component from them.
+//! handles that components share. Each method here builds one component, with these properties:
 //!
 //! - `restarting`: the component is restarted when it exits.
 //! - `essential`: its exit stops the daemon.

@@ -245,10 +245,12 @@ mod tests {
     fn values_must_be_in_single_quotes() {
         // Each row has a file's text, and the expected value of `K` or a part of the error.
         for (text, expected) in [
+            // A BOM, comments and CRLF are accepted. Nothing is expanded, and the first `K` counts.
             (
                 "\u{feff}# note\r\n  A='1' # one\r\nK='$x=\\n'\r\nK='2'",
                 Ok("$x=\\n"),
             ),
+            // The first `K=` is only a line of the value of `A`.
             ("A='x\nK=\n'\nK='a\n\nb'", Ok("a\n\nb")),
             ("K= 'a'", Ok("")),
             ("A='a'", Ok("")),
@@ -257,6 +259,7 @@ mod tests {
             ("K='a'b", Err("after closing quote")),
             ("K='a\n", Err("unclosed")),
             ("K", Err("missing '='")),
+            // An invalid line after the key is ignored.
             ("K='a'\nB", Ok("a")),
         ] {
             match (Parsed::new(text, &["K"].into()).get("K"), expected) {

@@ -316,7 +316,9 @@ mod tests {
         // memory request, and the scores of the three containers. The machine has 1000 bytes.
         for (policy, class, of_pod, expected) in [
             ("", "", 0, [990, 800, 700]),
+            // The sidecar counts as requesting 200 bytes, like the smallest main container.
             ("Always", "", 0, [800, 800, 700]),
+            // In the next two rows, 300 bytes are spare, so each container gets 100 more.
             ("", "", 800, [890, 700, 600]),
             ("Always", "", 810, [700, 700, 600]),
             ("", "system-cluster-critical", 0, [990, 800, 700]),

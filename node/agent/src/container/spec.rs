@@ -291,8 +291,8 @@ fn volume_mounts(
         .collect())
 }
 
-/// Whether the volume is read-only regardless of the mount's `readOnly`. That holds for files that the node writes, such as a ConfigMap's,
-/// where the next update would discard a container's changes. It also holds for images, and for sources that set `readOnly` themselves.
+/// Whether the volume is read-only regardless of the mount's `readOnly`. Files that the node
+/// writes, such as a ConfigMap's, are read-only because the next update would discard changes.
 fn is_always_read_only(spec: &PodSpec, volume: &str) -> bool {
     let mut volumes = spec.volumes.iter().flatten();
     let is_read_only = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);

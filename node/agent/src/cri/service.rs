@@ -71,8 +71,7 @@ impl CriRuntimeService {
             (self.server.events).container(pod, name, Kind::Normal, "Killing", message);
         }
         let signal = container.spec.labels.get(label::STOP_SIGNAL);
-        // Without the container's spec, no hook runs. `after` would list containers that must exit
-        // first.
+        // `container: None` skips the hook, and an empty `after` waits for no other container.
         let stop_spec = stop::StopSpec {
             pod: pod.unwrap_or_default(),
             container: None,

@@ -28,14 +28,11 @@ pub(super) fn prepare(node: &mut Node, own: &[IpAddr]) {
     }
 }
 
-/// Adapts a patch of the Node's status, and keeps the annotation `PROVIDED_NODE_IP` up to date.
-/// `node` is the current Node. `own` has the machine's own IP addresses if the machine has a cloud
-/// provider, and is `None` otherwise.
+/// Keeps a status patch for `node` from overwriting the addresses that the cloud controller has
+/// set. `own` is the machine's own IP addresses, or `None` if it has no cloud provider.
 ///
-/// With a cloud provider, `status.addresses` is normally removed from the patch, so that the patch
-/// does not overwrite the addresses that the cloud controller has set. The field stays in the patch
-/// if the machine's own addresses have changed, because the cloud controller's addresses are then
-/// outdated too.
+/// If `own` has changed, the cloud controller's addresses are outdated. The patch then keeps its
+/// `status.addresses`, and also updates the annotation `PROVIDED_NODE_IP`.
 pub(super) fn adapt(patch: &mut Value, node: &Node, own: Option<&[IpAddr]>) {
     let wanted = own.map(annotation);
     let annotations = node.metadata.annotations.as_ref();
@@ -68,9 +65,12 @@ mod tests {
         let annotated = |value: Value| json!({"metadata": {"annotations": {PROVIDED_NODE_IP: value}}, "status": {"addresses": []}});
         for (node, own, expected) in [
             (&plain, None, untouched.clone()),
+            // The machine has just got a cloud provider.
             (&plain, Some(old), annotated(json!("192.0.2.1"))),
+            // The address is unchanged, and then changed.
             (&prepared, Some(old), json!({"status": {}})),
             (&prepared, Some(new), annotated(json!("192.0.2.2"))),
+            // The machine no longer has a cloud provider.
             (&prepared, None, annotated(Value::Null)),
         ] {
             let mut patch = untouched.clone();

@@ -69,10 +69,9 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // A machine whose disk was cloned from a running node must not renew the original's Lease.
-        // Registration fails on such a clone, so wait for the registration first. A node skips the
-        // wait if a fenced pod's deadline is still ahead (`time_left`), because the pod needs a
-        // renewal at once. Such a node is no clone: a clone has booted, which voids all deadlines.
+        // Wait for the registration, which fails on a clone of another node's disk. A clone must
+        // not renew the original's Lease. But a fenced pod with time left needs a renewal at once.
+        // Skipping the wait is safe then, because a clone has booted, which expires all deadlines.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -107,8 +106,7 @@ impl Renewer {
                 // There are no fenced pods.
                 pause(period, failures)
             } else if self.ledger.time_left().is_zero() {
-                // All deadlines have passed. `settings().period()` is the renewal period for a node
-                // with fenced pods, and limits the pause.
+                // All deadlines have passed. Still renew at the shorter period of fenced pods.
                 pause(period, failures).min(self.ledger.settings().period())
             } else {
                 // A renewal can still save a pod, so the back-off also stops growing at 400 ms.

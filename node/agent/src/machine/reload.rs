@@ -40,7 +40,7 @@ impl ImageFiles {
     }
 }
 
-/// Runs a round after each inotify event, and at least every `PERIOD`. An event only wakes the
+/// Checks the files after each inotify event, and at least every `PERIOD`. An event only wakes the
 /// loop. Changes are detected by comparing the files' sizes and modification times.
 async fn follow(inputs: ImageFiles) -> Infallible {
     let ImageFiles {
@@ -58,7 +58,7 @@ async fn follow(inputs: ImageFiles) -> Infallible {
     // A `Warning` is shown to the administrator until it is dropped.
     let mut registries_warning = None;
     // Whether `registries.yaml` names a missing file, such as a certificate. If so, it is loaded
-    // again in every round, to notice when that file appears.
+    // again at every check, to notice when that file appears.
     let mut names_missing_file = false;
     let mut archive_warnings = Vec::new();
     loop {
@@ -72,8 +72,7 @@ async fn follow(inputs: ImageFiles) -> Infallible {
         let has_changed = loaded_version != current_version;
         if has_changed || names_missing_file {
             if !has_changed {
-                // This load is only a retry. If it fails, stop retrying, or the same error would be
-                // reported in every round. If it succeeds, the flag is set anew below.
+                // A retry that fails is the last, so that its error is reported only once.
                 names_missing_file = false;
             }
             loaded_version = current_version;

@@ -44,9 +44,8 @@ impl RuntimeCheck {
         if has_sandboxes {
             self.checked.send_replace(true);
         }
-        // `checked` is true here if the node has sandboxes, or if `run` was restarted after a
-        // trial. Unless a runtime problem is already reported, such a node counts as able to run
-        // containers, and tolerates a few failures. Any other node is NotReady after one failure.
+        // A node that has run containers tolerates a few failures. `checked` shows that: it is true
+        // if the node has sandboxes, or if `run` was restarted after a trial.
         let has_run_containers =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
         let mut failures_to_not_ready = if has_run_containers {

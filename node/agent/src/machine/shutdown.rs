@@ -154,10 +154,10 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
         .unwrap_or(0)
 }
 
-/// Returns the grace period for the next priority group, in seconds. `wanted` has the longest grace
-/// period of the running pods in each remaining group, starting with the next group. `left` is the
-/// remaining budget. The next group gets the budget minus what the later groups want, but at least
-/// an equal share, and never more than it wants.
+/// Returns the grace period for the next priority group, in seconds. The group gets what it wants,
+/// as far as that leaves enough for the later groups. If time is short, it gets an equal share.
+///
+/// `left` is the remaining budget. `wanted` has each group's longest grace period, in stop order.
 ///
 /// ```text
 /// left   wanted         result

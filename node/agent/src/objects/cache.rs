@@ -1,11 +1,8 @@
 //! The ConfigMaps, Secrets and tokens that this node's pods use. They are fetched on demand, and
 //! fetched again when they change.
 //!
-//! - `of_volumes` reads the objects of a pod's volumes, and watches them. `stale` and `renewal`
-//!   tell the pod's task when to call it again.
-//! - `of_environment` reads the objects of a container's environment, without a watch. During an
-//!   outage of the API servers, it falls back to the *offline cache*, a local read-only copy of API
-//!   objects, and then to the previous read.
+//! - `of_volumes` reads and watches the objects of a pod's volumes.
+//! - `of_environment` reads the objects of a container's environment, without a watch.
 //! - `token` reuses a token for four fifths of its lifetime, as the kubelet's token manager does.
 //!
 //! An object counts as absent only if the API server responds with 404. Any other failure is an
@@ -40,6 +37,7 @@ const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 pub(crate) struct ObjectCache {
     api: Api,
+    /// A local, read-only copy of API objects, for use during an outage of the API servers.
     offline_cache: Option<CachedObjects>,
     watches: WatchManager,
     /// The objects that were last read for each container's environment, for use during an outage.
@@ -102,8 +100,8 @@ impl ObjectCache {
     }
 
     /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and
-    /// fails only the volumes that need it. The caller must then retry by itself:
-    /// [`Self::stale`] is false after a failed read too, until the object changes again.
+    /// fails only the volumes that need it. The caller must retry after a failure, because
+    /// [`Self::stale`] reports only changes of an object, not failed reads.
     pub async fn of_volumes(&self, pod: &Pod) -> FetchedObjects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
@@ -111,8 +109,8 @@ impl ObjectCache {
         let watched_keys = keys_to_watch(pod, &needs);
         self.watches.hold(&self.api, uid, &watched_keys);
         for key in &watched_keys {
-            // A pod is stale if the watch has seen a newer revision than the one recorded here. The
-            // read below returns at least the newest revision that the watch has seen so far.
+            // The read below returns at least the revision that the watch has seen so far. So only
+            // a newer revision will make the pod's volumes stale.
             self.watches.record_used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {

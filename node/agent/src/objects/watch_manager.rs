@@ -1,10 +1,9 @@
 //! Watches the ConfigMaps and Secrets that this node's pods mount: one watch for each, open while a pod uses it.
 //!
-//! A watch carries only metadata. It wakes the pod's *actor*, the task that runs the pod, which
+//! A watch carries only metadata. It wakes the task that runs the pod (the pod's *actor*), which
 //! then reads the object again. Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
 //!
-//! A pod *holds* the objects that its volumes use. It is *stale* while the newest revision *seen* by a watch is greater than the revision
-//! that the pod has *used* for its volumes:
+//! A pod is stale while the watch has seen a newer revision than its volumes were written from:
 //!
 //! ```text
 //! volumes written from revision 7   seen 7, used 7
@@ -48,7 +47,7 @@ pub(crate) struct Key {
 /// The watches of the objects that this node's pods use. They stop when the manager is dropped.
 #[derive(Default)]
 pub(crate) struct WatchManager {
-    known: Arc<Mutex<Known>>,
+    tracker: Arc<Mutex<Tracker>>,
     watches: Mutex<Watches>,
 }
 
@@ -58,9 +57,9 @@ struct Watches {
     running: JoinSet<()>,
 }
 
-/// Which pod holds which object, and at which revision. It does no I/O.
+/// Tracks which pods mount (*hold*) each object, and at which revision. It does no I/O.
 #[derive(Default)]
-struct Known {
+struct Tracker {
     objects: BTreeMap<Key, Object>,
     /// The notification that wakes each pod's actor, by pod UID.
     pods: BTreeMap<String, Arc<Notify>>,
@@ -74,7 +73,7 @@ struct Object {
     used: BTreeMap<String, u64>,
 }
 
-impl Known {
+impl Tracker {
     fn hold(&mut self, pod: &str, wanted: &BTreeSet<Key>) {
         for (key, object) in &mut self.objects {
             if !wanted.contains(key) {
@@ -122,17 +121,17 @@ impl Known {
 impl WatchManager {
     /// The notification that wakes the pod's actor when an object that it holds has changed.
     pub fn waker(&self, pod: &str) -> Arc<Notify> {
-        let mut known = self.known.lock();
-        known.pods.entry(pod.to_owned()).or_default().clone()
+        let mut tracker = self.tracker.lock();
+        tracker.pods.entry(pod.to_owned()).or_default().clone()
     }
 
     /// Replaces the set of objects that the pod holds, and starts and stops watches accordingly.
     pub fn hold(&self, api: &Api, pod: &str, wanted: &BTreeSet<Key>) {
         let mut watches = self.watches.lock();
         let held: BTreeSet<Key> = {
-            let mut known = self.known.lock();
-            known.hold(pod, wanted);
-            known.objects.keys().cloned().collect()
+            let mut tracker = self.tracker.lock();
+            tracker.hold(pod, wanted);
+            tracker.objects.keys().cloned().collect()
         };
         let Watches { open, running } = &mut *watches;
         open.retain(|key, watch| {
@@ -145,11 +144,11 @@ impl WatchManager {
         while running.try_join_next().is_some() {}
         for key in held {
             open.entry(key.clone()).or_insert_with(|| {
-                let inputs = (api.clone(), self.known.clone(), key);
-                running.spawn(restart_on_panic(inputs, |(api, known, key)| async move {
+                let inputs = (api.clone(), self.tracker.clone(), key);
+                running.spawn(restart_on_panic(inputs, |(api, tracker, key)| async move {
                     match key.kind {
-                        Kind::ConfigMap => follow::<ConfigMap>(&api, &known, &key).await,
-                        Kind::Secret => follow::<Secret>(&api, &known, &key).await,
+                        Kind::ConfigMap => follow::<ConfigMap>(&api, &tracker, &key).await,
+                        Kind::Secret => follow::<Secret>(&api, &tracker, &key).await,
                     }
                 }))
             });
@@ -159,12 +158,12 @@ impl WatchManager {
     /// Releases all objects of a pod that has terminated.
     pub fn release(&self, api: &Api, pod: &str) {
         self.hold(api, pod, &BTreeSet::new());
-        self.known.lock().pods.remove(pod);
+        self.tracker.lock().pods.remove(pod);
     }
 
     /// The newest revision that the object's watch has delivered, or 0.
     pub fn newest(&self, key: &Key) -> u64 {
-        self.known
+        self.tracker
             .lock()
             .objects
             .get(key)
@@ -173,24 +172,24 @@ impl WatchManager {
 
     /// Records that the pod's volumes reflect this revision of the object, or a later one.
     pub fn record_used(&self, pod: &str, key: &Key, revision: u64) {
-        self.known.lock().record_used(pod, key, revision);
+        self.tracker.lock().record_used(pod, key, revision);
     }
 
     /// Whether an object that the pod holds is newer than the pod's volumes.
     pub fn stale(&self, pod: &str) -> bool {
-        self.known.lock().stale(pod)
+        self.tracker.lock().stale(pod)
     }
 }
 
 /// Watches one object, until the task is aborted because no pod holds it any more.
-async fn follow<K>(api: &Api, known: &Mutex<Known>, key: &Key)
+async fn follow<K>(api: &Api, tracker: &Mutex<Tracker>, key: &Key)
 where
     K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
 {
     let mut version = String::new();
     let mut backoff = WATCH_BACKOFF;
     loop {
-        match watch_once::<K>(api, known, key, &mut version).await {
+        match watch_once::<K>(api, tracker, key, &mut version).await {
             Ok(()) => backoff.reset(),
             Err(error) => {
                 // Start over without a version. The next watch begins with the object's current state, which covers what was missed.
@@ -205,7 +204,7 @@ where
 /// Runs one watch request. If `version` is empty, the first event is the object's current state, provided that it exists.
 async fn watch_once<K>(
     api: &Api,
-    known: &Mutex<Known>,
+    tracker: &Mutex<Tracker>,
     key: &Key,
     version: &mut String,
 ) -> kube::Result<()>
@@ -239,7 +238,7 @@ where
             "an object of this node's pods changed"
         );
         *version = revision.to_string();
-        known.lock().record_seen(key, revision);
+        tracker.lock().record_seen(key, revision);
     }
     Ok(())
 }
@@ -273,64 +272,64 @@ mod tests {
 
     #[test]
     fn a_pod_is_stale_until_it_uses_the_newest_seen_revision() {
-        let mut known = Known::default();
-        known.hold("p", &keys(&["a"]));
-        known.hold("q", &keys(&["a", "b"]));
-        known.record_used("p", &key("a"), 5);
-        known.record_used("q", &key("a"), 5);
-        known.record_seen(&key("a"), 5);
+        let mut tracker = Tracker::default();
+        tracker.hold("p", &keys(&["a"]));
+        tracker.hold("q", &keys(&["a", "b"]));
+        tracker.record_used("p", &key("a"), 5);
+        tracker.record_used("q", &key("a"), 5);
+        tracker.record_seen(&key("a"), 5);
         assert!(
-            !known.stale("p"),
+            !tracker.stale("p"),
             "the volumes were written from this revision"
         );
-        known.record_seen(&key("a"), 7);
-        assert!(known.stale("p") && known.stale("q"));
-        known.record_used("p", &key("a"), 9);
+        tracker.record_seen(&key("a"), 7);
+        assert!(tracker.stale("p") && tracker.stale("q"));
+        tracker.record_used("p", &key("a"), 9);
         assert!(
-            !known.stale("p") && known.stale("q"),
+            !tracker.stale("p") && tracker.stale("q"),
             "each pod is tracked separately"
         );
-        known.record_seen(&key("a"), 8);
+        tracker.record_seen(&key("a"), 8);
         assert!(
-            !known.stale("p"),
+            !tracker.stale("p"),
             "an older revision from a lagging watch is ignored"
         );
-        known.record_seen(&key("b"), 3);
-        known.record_used("q", &key("a"), 8);
+        tracker.record_seen(&key("b"), 3);
+        tracker.record_used("q", &key("a"), 8);
         assert!(
-            known.stale("q"),
+            tracker.stale("q"),
             "the pod has not used any revision of b yet"
         );
     }
 
     #[test]
     fn an_object_is_tracked_while_a_pod_holds_it() {
-        let mut known = Known::default();
-        known.hold("p", &keys(&["a", "b"]));
-        known.hold("q", &keys(&["a"]));
-        known.hold("p", &keys(&["b"]));
+        let mut tracker = Tracker::default();
+        tracker.hold("p", &keys(&["a", "b"]));
+        tracker.hold("q", &keys(&["a"]));
+        tracker.hold("p", &keys(&["b"]));
         assert_eq!(
-            known.objects.keys().cloned().collect::<BTreeSet<_>>(),
+            tracker.objects.keys().cloned().collect::<BTreeSet<_>>(),
             keys(&["a", "b"])
         );
-        known.hold("q", &BTreeSet::new());
-        known.record_seen(&key("a"), 4);
+        tracker.hold("q", &BTreeSet::new());
+        tracker.record_seen(&key("a"), 4);
         assert_eq!(
-            known.objects.keys().cloned().collect::<BTreeSet<_>>(),
+            tracker.objects.keys().cloned().collect::<BTreeSet<_>>(),
             keys(&["b"])
         );
     }
 
     #[test]
     fn a_change_wakes_only_the_pods_that_hold_the_object() {
-        let mut known = Known::default();
+        let mut tracker = Tracker::default();
         let wake = Arc::<Notify>::default();
-        known.pods.insert("p".into(), wake.clone());
-        known.hold("p", &keys(&["a"]));
-        known.hold("q", &keys(&["b"]));
-        known.record_seen(&key("b"), 1);
+        tracker.pods.insert("p".into(), wake.clone());
+        tracker.hold("p", &keys(&["a"]));
+        tracker.hold("q", &keys(&["b"]));
+        tracker.record_seen(&key("b"), 1);
         assert!(wake.notified().now_or_never().is_none());
-        known.record_seen(&key("a"), 2);
+        tracker.record_seen(&key("a"), 2);
         assert!(wake.notified().now_or_never().is_some());
     }
 }

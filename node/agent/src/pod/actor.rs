@@ -69,9 +69,8 @@ mod view;
 /// Status writes are limited by a token bucket, which gains a token at this interval and holds up to `BURST`.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
-/// How long an unready status is held back after a container's image is changed. The pod is briefly
-/// unready while the container is replaced. The kubelet does not report that gap, because it
-/// replaces the container within one sync. This delay hides the gap in the same way.
+/// How long an unready status is held back after a container's image is changed. This hides the
+/// brief unreadiness while the container is replaced, which the kubelet does not report either.
 const UNREADY_HOLD: SignedDuration = SignedDuration::from_secs(2);
 const VOLUME_REFRESH_RETRY: Duration = Duration::from_secs(60);
 /// The actor syncs at least this often, in case a notification was lost.
@@ -324,7 +323,7 @@ impl Actor {
         self.check_fencing_annotation();
         loop {
             let began = std::time::Instant::now();
-            // A standalone node has not registered with an API server yet.
+            // A node is standalone until it has registered with an API server.
             let is_standalone = connectivity.is_standalone();
             // 1. Update the observed state.
             self.inspect().await;
@@ -427,8 +426,8 @@ impl Actor {
         if let Some(at) = self.refresh_at.filter(|at| *at > instant_now) {
             next_sync = next_sync.min(at);
         }
-        // The Pod from the watch may be older than the last status write, and is then ignored for a
-        // while. Sync when that time ends, to check whether the status must be written again.
+        // A Pod from the watch that predates the last status write is ignored until `trusted_at`.
+        // Sync then, because the write may have been lost and must be repeated.
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > instant_now) {
             next_sync = next_sync.min(at);
         }

@@ -1,11 +1,10 @@
 //! Records that a container's postStart hook is running, or that the container is being stopped.
 //! The node daemon can then finish the hook or the stop after its own restart.
 //!
-//! The records are the files `ID.post-start` and `ID.stop` in `containers/NAME` of the pod's
-//! directory, where `ID` is the container ID. Without the first file, the hook counts as finished.
-//! Without the second, the container counts as not stopping. These defaults also suit containers
-//! from releases that did not write the files. Writes are best effort. The format is described in
-//! `docs/adr/013-*`.
+//! The file `ID.post-start` exists while the hook runs, and `ID.stop` once a stop has begun. `ID`
+//! is the container ID, and both files are in `containers/NAME` of the pod's directory. A container
+//! from a release that wrote no such files has neither a hook nor a stop to finish. Writes are best
+//! effort. The format is described in `docs/adr/013-*`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

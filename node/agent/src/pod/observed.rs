@@ -33,7 +33,7 @@ pub(crate) struct Observed {
     /// Whether the pod was stopped because the Lease was not renewed in time, and has not resumed
     /// since. The value no longer changes once the pod is terminating.
     pub is_stopped_by_fencing: bool,
-    /// The error that keeps `permit` from allowing containers to start.
+    /// Why the Lease keeps the pod's containers from starting, for the pod's status.
     pub lease_problem: Option<String>,
     /// All containers are being killed for a `RestartAllContainers` rule.
     pub is_restarting_all: bool,

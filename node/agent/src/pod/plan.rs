@@ -401,13 +401,12 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
             .kill_requests
             .get(&attempt.id)
             .and_then(|request| request.grace);
-        // A container that is stopped for a suspension may exit with 0, and its unfinished work
-        // would then count as done. `interrupts_work` picks such containers, so that they restart.
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
             grace: kill_grace.map_or(remaining, |kill_grace| kill_grace.min(remaining)),
             message: format!("Stopping container {container}"),
+            // Work that a suspension interrupts must run again, even if the container exits with 0.
             restarts: will_resume && kill::interrupts_work(spec, container),
             after,
         }));
@@ -436,14 +435,14 @@ fn plan_termination(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timesta
     }
 
     if !observed.cleaned {
-        // The cleanup removes the containers, so it waits until their final statuses are written to
-        // the API. An eviction does not wait for that write, because the API server may run on this
-        // machine's full disk and need the space that the cleanup frees.
+        // The cleanup removes the containers, so it normally waits until their final statuses are
+        // written to the API. An evicted pod cannot wait, because the API server may run on this
+        // machine's full disk, and need the space that the cleanup frees.
         let evicted = (observed.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
-        // A pod without an API object does not wait either, because it has no status to write. A
-        // pod that does not wait skips `Unprepare`, and the cleanup unprepares its DRA claims.
+        // A pod without an API object has no status to wait for.
         let awaits_final_status = !observed.is_object_deleted && !evicted;
+        // Only a pod that waits needs `Unprepare`. Otherwise `CleanUp` unprepares the DRA claims.
         if observed.has_prepared_claims && awaits_final_status {
             if !observed.unprepare_started {
                 steps.push(Step::Unprepare);

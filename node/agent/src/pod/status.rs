@@ -369,15 +369,14 @@ fn states(
     };
     let second_last_exit = older_attempts.last().and_then(terminated);
     let pod_spec = pod.spec.as_ref();
-    // The node sometimes restarts a container regardless of its restart policy (`must_restart`).
-    // Such a container is shown as waiting, never as terminated, because the API rejects a status
-    // in which a container runs again after it has terminated permanently under its policy.
+    // `must_restart` means that the node restarts the container even if its restart policy forbids
+    // that. The container must then show as waiting: once it has shown as terminated, the API would
+    // reject a status in which it runs again.
     let exit_code = last.exit().map_or(0, |exit| exit.code);
     let overrides_policy = last.must_restart
         && pod_spec.is_some_and(|pod_spec| !should_restart(pod_spec, spec, exit_code));
-    // A restart is expected if the container is due for one, and the pod is neither finished nor
-    // being deleted. While the pod is suspended, no container may run, so an exited container is
-    // shown as terminated. The exception is a container that must be shown as waiting (see above).
+    // No container may run while the pod is suspended, so none shows as about to restart, unless
+    // `overrides_policy` requires it.
     let will_restart = !outcome.is_final()
         && (observed.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
@@ -406,9 +405,9 @@ fn states(
     }
 }
 
-/// Returns the stored status of an init container that has completed, if that status must be kept.
-/// Init containers run again after a reboot, but the API rejects a status that shows this, unless
-/// the pod's restart policy is Always.
+/// Returns the stored status of a completed init container, if that status must not change. An init
+/// container runs again after a reboot, but the API lets the status show that only if the pod's
+/// restart policy is Always, or the pod has a `RestartAllContainers` rule.
 fn final_init_status<'a>(
     pod: &'a Pod,
     spec: &Container,

@@ -6,8 +6,6 @@
 //! 2. If a disk is short, unused images, containers and logs are deleted.
 //! 3. If a shortage remains, `evict_one` evicts one pod, unless `is_waiting` finds that the
 //!    previous eviction has not taken effect yet.
-//!
-//! A pod is *cleaned* once its containers, IP address and volumes have been released.
 
 pub(crate) mod admission;
 mod measure;
@@ -76,9 +74,9 @@ struct LastEviction {
 }
 
 impl Eviction {
-    /// Returns the eviction loop as a supervised task. The task may block for any time while it
-    /// measures and deletes pods' files. Otherwise a pod with very many files could make the
-    /// supervisor report the task as stalled, which would make the node NotReady.
+    /// Returns the eviction loop as a supervised task. Measuring or deleting a pod's files can take
+    /// very long. `may_block` keeps that from counting as a stall, which would make the node
+    /// NotReady.
     pub fn component(self) -> Component {
         let inputs = (Arc::new(self), Arc::default());
         Component::restarting("eviction", inputs, |(eviction, state)| {
@@ -118,7 +116,7 @@ impl Eviction {
             self.reclaim_disk(&shortages).await;
             shortages = self.observe(state);
             // Next come the archived logs, half of them at a time.
-            while self.release_kept_logs(&shortages).await {
+            while self.halve_archived_logs(&shortages).await {
                 shortages = self.observe(state);
             }
             // The logs of all terminated pods come last.
@@ -171,7 +169,7 @@ impl Eviction {
 
     /// Deletes half of the archived logs if their file system is short of space. Returns false if
     /// there is enough space, or if no archived logs are left.
-    async fn release_kept_logs(&self, shortages: &[Shortage]) -> bool {
+    async fn halve_archived_logs(&self, shortages: &[Shortage]) -> bool {
         let directory = self.paths.data_dir();
         let logs = self.kept_logs.clone();
         self.is_short_of_space(shortages, directory)
@@ -201,8 +199,8 @@ impl Eviction {
         .await;
     }
 
-    /// Whether `shortage` must wait for the last eviction to take effect. The wait always ends when
-    /// the evicted pod is cleaned.
+    /// Whether `shortage` must wait for the last eviction to take effect. The wait always ends once
+    /// the evicted pod is `cleaned`: its containers, IP address and volumes are released.
     fn is_waiting(&self, state: &State, shortage: Shortage) -> bool {
         state.last.as_ref().is_some_and(|last| {
             let is_recent = last.at.elapsed() < CLEANUP_TIMEOUT;

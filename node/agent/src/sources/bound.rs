@@ -117,8 +117,8 @@ struct BoundPods {
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
     /// The pods that left an IP address or directories behind, by UID. After a reboot, nothing else
-    /// remains of a pod that finished or never started. The value is the pod's namespace and name,
-    /// if the pod has a *marker*. A marker is a symlink in which the node records each pod.
+    /// remains of a pod that finished or never started. The value is the pod's namespace and name
+    /// from its *marker*, the symlink that the node writes for each pod.
     leftovers: BTreeMap<String, Option<marker::Name>>,
 }
 
@@ -450,9 +450,8 @@ impl BoundPods {
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();
-        // While the node is offline, the list comes from a local cache, which may be outdated. A
-        // pod is then applied only if it already has an actor, or if `may_resume` finds from its
-        // marker, containers and address on this node that it can safely be resumed.
+        // An offline node lists from a local cache, which may be outdated. So it applies only the
+        // pods that its own records show to be safe to resume.
         let is_offline = self.inputs.connectivity.is_offline();
         pods.retain(|pod| !is_offline || self.may_resume(pod));
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);

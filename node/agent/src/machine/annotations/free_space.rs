@@ -61,17 +61,15 @@ impl FreeSpace {
     }
 
     /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or
-    /// does not respond. `is_new` means that there is no earlier measurement, in which case this
-    /// also resumes unfinished deletions of volumes, except in the default location.
-    ///
-    /// `detached` runs each file system call on its own thread, so that a hung disk blocks nothing
-    /// else. The call continues if its future is dropped.
+    /// does not respond. `is_new` means that there is no earlier measurement.
     async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
         let parent = match node_path {
             "" => self.data_dir.clone(),
             path => PathBuf::from(path),
         };
         let root = parent.join(local_path::DIRECTORY);
+        // Resume unfinished deletions of volumes. `detached` runs a call on its own thread, so that
+        // a hung disk blocks nothing else. The call continues when its future is dropped.
         if is_new && !node_path.is_empty() {
             let directory = root.clone();
             drop(detached(Operation::Purge, &root, move || {

@@ -7,7 +7,7 @@
 //! 1. `renew_at` writes the Lease, with an annotation that lists the fenced pods. The write is
 //!    conditional on the resource version, so that a delayed request cannot restore an older list.
 //! 2. If the write succeeds, `renew_at` has the ledger extend the pods' deadlines.
-//! 3. `confirm` checks that the pods which may not start yet still belong to this node.
+//! 3. `confirm` lets a new or stopped pod start, if the pod still belongs to this node.
 //!
 //! If the node stays silent for too long, the control plane's leader *revokes* the listed pods: it
 //! records them in another annotation, and deletes them so that they can run elsewhere.
@@ -99,9 +99,8 @@ impl FencedRenewal<'_> {
         Ok(lease)
     }
 
-    /// Reads each pod from the API server, because a fenced pod may start only after the ledger has
-    /// confirmed that the pod still belongs to this node. Pods that are not read in time wait for
-    /// the next renewal.
+    /// Reads each pod from the API server, so that the ledger can confirm that the pod still
+    /// belongs to this node. Pods that are not read in time wait for the next renewal.
     async fn confirm(&self, renewal: &Renewal, pods: Vec<(String, ObjectName)>) {
         let reads = futures::stream::iter(pods).for_each_concurrent(READS_AT_ONCE, |(uid, name)| async move {
             let pod = match self.api.namespaced::<Pod>(&name.namespace).get_opt(&name.name).await {

@@ -1,7 +1,6 @@
 //! Releases everything that a terminated pod holds, in order, and retries until that succeeds.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. An *attempt* is one run
-//! of a container. `Executors` has the node's subsystems, which all actors share.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
 
 use std::error::Error;
 use std::time::Duration;
@@ -46,6 +45,7 @@ impl Actor {
     /// network, sandbox and volumes.
     pub(super) fn clean_up(&mut self) {
         self.observed.cleanup_started = true;
+        // An attempt is one run of a container.
         let attempts = self.observed.attempts.values().flatten();
         let ids = Vec::from_iter(attempts.map(|attempt| attempt.id.clone()));
         self.spawn(move |executors, pod| async move {
@@ -55,6 +55,7 @@ impl Actor {
     }
 }
 
+/// Releases the pod from each of the node's subsystems, the `executors`.
 async fn release(
     executors: &Executors,
     pod: &Pod,

@@ -50,9 +50,8 @@ impl Actor {
                         succeeded: matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     });
                 }
-                // A restarted node daemon records each exited container as `Creating`, so that this
-                // loop reads its state. The previous daemon process may already have counted that
-                // exit in the metrics. So an exit is counted only after the state `Running`.
+                // An exit must not be counted twice across a restart of the node daemon. A
+                // container that had exited before the restart has the state `Creating` here.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {

@@ -100,8 +100,7 @@ impl Actor {
         self.observed.stopping.insert(id.clone(), until);
         // A container that is stopped for a resize restarts without a back-off.
         self.note_resize_restart(name, &id);
-        // `restarts` says that the container must start again after this stop. An attempt can be
-        // stopped more than once, and it restarts if any of those stops asked for that.
+        // If an earlier stop of this attempt asked for a restart, that request still holds.
         let mut attempts = self.observed.attempts.get_mut(name).into_iter().flatten();
         let mut must_restart = false;
         if let Some(attempt) = attempts.find(|attempt| attempt.id == id) {
@@ -530,9 +529,8 @@ impl Actor {
         if is_blocked || !self.observed.volumes.is_ready() {
             return;
         }
-        // If a token could not be renewed, `need_renewal` stays true, and the refresh would repeat
-        // without a pause. So after a failed refresh, the retry timer `refresh_at` decides instead.
-        // A changed ConfigMap or Secret (`are_stale`) does not wait for the timer.
+        // After a failed refresh, wait for the retry timer. `need_renewal` would still be true, and
+        // the refresh would repeat without a pause.
         let is_timer_due = match self.refresh_at {
             Some(at) => at <= Instant::now(),
             None => self.executors.volumes.need_renewal(self.uid()),

@@ -62,8 +62,7 @@ impl Reported {
     }
 
     /// Forgets the sent status, so that no status counts as current if the write fails. It also
-    /// forgets the watched copy. That copy shows the pod before this write, so it could differ from
-    /// the response and cause one write after another until the watch delivers a newer copy.
+    /// forgets the watched copy, which predates this write and would otherwise cause another.
     pub fn begin_write(&mut self) {
         *self = Self::default();
     }

@@ -66,9 +66,8 @@ impl Actor {
             state.stage = Stage::Failed { message, retry_at };
             return;
         }
-        // After the daemon restarts, the cgroups' values may be unknown, and are then written again
-        // as a precaution. Such a write emits no Event. The values are also unknown after a failed
-        // resize, but then `error` is set, and the successful retry does emit an Event.
+        // A restarted daemon may rewrite the cgroups only as a precaution, which deserves no Event.
+        // The retry of a failed resize does get an Event, and is recognized by `error` being set.
         let is_only_rewrite = state.are_cgroups_unknown && state.error.is_none();
         state.are_cgroups_unknown = false;
         state.error = None;

@@ -99,8 +99,8 @@ pub(crate) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
     found.is_some_and(|(container, role)| match role {
         Role::Main => policy(spec, container) == Some("OnFailure"),
-        // A new sandbox runs its init containers again anyway. But if only the daemon restarts, the
-        // old sandbox survives, and the interrupted init container would count as complete.
+        // A new sandbox runs its init containers again anyway. This case matters if only the daemon
+        // restarts, because the old sandbox then survives.
         Role::Init => policy(spec, container) != Some("Never"),
         Role::Sidecar | Role::Ephemeral => false,
     })

@@ -95,8 +95,8 @@ fn last_trigger_time(
     if !phase::outcome(pod, observed, now).is_final() {
         return trigger_times.max();
     }
-    // Sidecars that are stopped because the pod has finished do not trigger a restart. So in a
-    // finished pod, only the exits before that of the last main container count.
+    // The pod has finished. Its sidecars are then stopped, which must not trigger a restart, so
+    // count only the exits from before the pod finished.
     let pod_finished_at = last_main_container_exit(spec, observed)?;
     trigger_times.filter(|at| *at < pod_finished_at).max()
 }

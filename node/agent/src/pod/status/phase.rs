@@ -58,9 +58,8 @@ fn stored_final(pod: &Pod, observed: &Observed) -> Option<Phase> {
 
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, observed: &Observed, outcome: Phase) -> Phase {
-    // A final phase is not reported while a container runs, or while a DRA driver has devices
-    // prepared for the pod. A final phase frees the pod's ResourceClaims, so another pod could get
-    // a device too early. But a final phase that is already stored is never taken back.
+    // A final phase must wait until the containers have exited. It also frees the pod's
+    // ResourceClaims for other pods, so it must wait until DRA drivers have released the devices.
     let is_winding_down =
         outcome.is_final() && (observed.may_be_running() || observed.has_prepared_claims);
     if !is_winding_down || stored_final(pod, observed).is_some() {
@@ -79,9 +78,8 @@ pub(crate) fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Phase {
     if let Some(phase) = stored_final(pod, observed) {
         return phase;
     }
-    // The node terminates a pod either for an eviction or for a shutdown. An evicted pod always
-    // fails, but after a shutdown the containers' exits decide. `refused` is set if the node's
-    // admission has rejected the pod.
+    // An evicted pod always fails, and so does one that the node's admission has `refused`. After a
+    // node shutdown, the containers' exits decide.
     let evicted = (observed.termination.as_ref())
         .is_some_and(|termination| termination.cause != Cause::Shutdown);
     if observed.refused.is_some() || evicted || is_past_deadline(pod, observed, now) {

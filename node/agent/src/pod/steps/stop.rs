@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::pod::unwind;
 use crate::probes::handler;
 
-/// The minimum time between the stop signal and SIGKILL, if the hook or the wait has used up the grace period.
+/// The time between the stop signal and SIGKILL if the grace period was used up before the signal.
 const MIN_GRACE: Duration = Duration::from_secs(2);
 /// How often a stopping container's state is polled, in addition to the runtime's exit notifications.
 const POLL: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ pub(crate) struct StopSpec {
     pub signal: i32,
     /// The pod's IP, for an HTTP hook.
     pub ip: Option<std::net::IpAddr>,
-    /// The IDs of the containers that must exit first.
+    /// For a sidecar, the IDs of the containers that must exit before it gets its stop signal.
     pub after: Vec<String>,
 }
 
@@ -100,8 +100,7 @@ pub(crate) async fn stop(
             return Ok(());
         }
         let grace_end = *deadline.borrow_and_update();
-        // After a hook or a wait, the container gets at least `MIN_GRACE` after its stop signal,
-        // but no more than `MIN_GRACE` beyond the deadline.
+        // Kill at the end of the grace period, or up to `MIN_GRACE` later if the signal came late.
         let kill_at = earliest_kill.clamp(grace_end, grace_end + MIN_GRACE);
         if Instant::now() >= kill_at {
             break;

@@ -1,7 +1,7 @@
 //! Sets up, refreshes and tears down a pod's volumes, and prepares their mounts for its containers.
 //!
 //! A volume's *objects* are the API objects that its content comes from, such as ConfigMaps and
-//! Secrets. `facts` are the node's values for the downward API.
+//! Secrets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -72,9 +72,8 @@ impl Volumes {
     /// Sets up the volumes of the init and main containers, except images, and returns their paths
     /// by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
-        // If the daemon has restarted, the pod may already run, and the cache lacks the objects
-        // that its environment variables refer to. Cache them now, so that its containers can
-        // restart during an outage of the API.
+        // Containers must be able to restart during an API outage. So if the pod ran before the
+        // daemon restarted, cache again the objects that its environment variables refer to.
         Box::pin(self.cache.recall_environments(pod)).await;
         let no_ephemeral_container = |_: &str| false;
         // `restrict` copies the pod with only the given volumes.
@@ -110,9 +109,7 @@ impl Volumes {
         self.cache.of_volumes(&in_use).await
     }
 
-    /// Sets up the volumes of `subset`, which is a copy of `pod` with only some of its volumes. It
-    /// fetches the objects of all volumes in use, acquires the claims of `subset`, and then writes
-    /// and mounts the volumes of `subset`.
+    /// Sets up the volumes of `subset`, which is a copy of `pod` with only some of its volumes.
     async fn set_up_only(
         &self,
         pod: &Arc<Pod>,
@@ -120,6 +117,7 @@ impl Volumes {
     ) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         let mut objects = self.fetch_objects(pod).await;
         let acquired = self.claims.acquire(&subset, &mut objects).await;
+        // `facts` are the node's values for the downward API.
         let facts = self.node.facts(&[]);
         let paths = self.paths.clone();
         let mounter = self.mounter.clone();
@@ -135,10 +133,8 @@ impl Volumes {
             let has_skipped_volumes =
                 result.is_err() || used(&pod).count() != used(&subset).count();
             if has_skipped_volumes {
-                // `fetch_objects` fetched the objects of all volumes, which cleared `are_stale`.
-                // But some volumes were not written, because they failed or are not in `subset`. No
-                // later refresh would be triggered for a change to their objects, so refresh them
-                // now.
+                // Fetching the objects marked all volumes as up to date, even those that failed or
+                // are not in `subset`. Refresh those now, or they would miss a change.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result

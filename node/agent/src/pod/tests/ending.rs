@@ -1,9 +1,8 @@
 //! Tests the termination of pods and containers: the order of stops, restart rules, and the final
 //! phase. `plan` returns a pod's next steps, and `status` computes its status.
 //!
-//! Times are in seconds. `one(policy)` is a pod with the single container `main`. `ready()` is the
-//! state of a pod whose setup is complete, and `with` adds the runs of one container to it.
-//! `deleted(pod, grace period)` marks a pod as deleted.
+//! Times are in seconds. `ready()` is the observed state of a pod whose setup is complete, and
+//! `with(state, name, runs)` adds the runs of one container to it.
 
 use std::ops::Range;
 
@@ -100,9 +99,9 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
     let (unknown, finished) = (Some("ContainerStatusUnknown"), first_run(SUCCESS, 0..1));
     // Columns: the pod's spec, its observed state, the phase after the deletion, and the
-    // termination reason of the container `side`, which never started. `side` gets a reason only
-    // once the pod has failed, and only if it was not still waiting for an init container.
+    // termination reason of the container `side`, which never started.
     for (spec, observed, phase, reason) in [
+        // `side` gets a reason only once nothing runs, and the pod has failed.
         (&plain, ready(), "Failed", unknown),
         (
             &plain,
@@ -116,6 +115,7 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
             "Failed",
             unknown,
         ),
+        // `side` gets no reason if it was still waiting for an init container.
         (&with_init, ready(), "Failed", None),
         (
             &with_init,
@@ -204,8 +204,8 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
     let pod = pod(
         json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
     );
-    // A restarted daemon finds an exit of the sidecar that matches the rule. In no row may it start
-    // to kill the containers. Columns: the runs of `side`, the run of `main`, and the phase.
+    // The daemon restarts, and finds an old exit of the sidecar that matches the rule. That exit
+    // must not kill the containers now. Columns: the runs of `side`, the run of `main`, the phase.
     for (side, main, phase) in [
         // The restart is complete: both containers have started since the exit.
         (
@@ -250,8 +250,8 @@ fn claims_are_unprepared_before_the_phase_is_final() {
 
 #[test]
 fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition() {
-    // Fencing kills a pod that has opted in to it if the node cannot renew its Lease. Under
-    // `Always` the killed container will restart, so the pod does not fail and gets no condition.
+    // Fencing kills a pod when its node cannot renew its Lease. Under `Always` the killed container
+    // will restart, so the pod does not fail and gets no condition.
     for (policy, is_stopped_by_fencing, expected) in [
         ("Never", true, true),
         ("Never", false, false),
@@ -274,14 +274,13 @@ fn the_active_deadline_and_a_final_phase_do_not_depend_on_a_stale_watched_status
     let mut pod = pod(
         json!({"restartPolicy": "Never", "activeDeadlineSeconds": 10, "containers": [{"name": "main", "image": "a:1"}]}),
     );
-    // The status from the API server's watch has a start time of -5, which must be ignored. For a
-    // static pod, that status comes from the mirror pod, and may describe an earlier run.
+    // The start time in the watched status must be ignored, because it may be that of an earlier
+    // run, as in the mirror pod of a static pod.
     pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
     let exceeded = Some("DeadlineExceeded");
     let late = || first_run(SUCCESS, 0..11);
     // The pod started at time 0, so its deadline is at time 10. Columns: the run of `main`, the
-    // phase that the node wrote last but the watch has not delivered yet, the current time, and the
-    // expected phase and reason.
+    // phase that the node last wrote, the current time, and the expected phase and reason.
     for (main, written, now, phase, reason) in [
         (running(NO_RESTARTS), "Running", 9, "Running", None),
         (running(NO_RESTARTS), "Running", 10, "Running", exceeded),

@@ -159,8 +159,7 @@ fn after_a_reboot_the_restart_policy_decides() {
             "Running",
             "start main 8/1",
         ),
-        // The init container must run again in the new sandbox. `Never` forbids that, so the pods
-        // of the last three rows fail.
+        // The init container must run again in the new sandbox. The next rows fail under `Never`.
         (
             with_init("Always"),
             initialized(main(vec![running(3)])),

@@ -1,12 +1,10 @@
-//! Tests of what survives a restart of the daemon, and of the back-offs that a changed pod spec resets.
+//! Tests what survives a restart of the daemon, and which back-offs a changed pod spec resets.
 //!
-//! A *checkpoint* is a file that records a postStart hook or a container stop that is in progress.
+//! Each test compares the steps that are planned for a pod as text, with times in seconds. In
+//! `start main 5/1`, the container `main` starts with 5 restarts in total, of which 1 in a row.
 //!
-//! The tests build a pod's observed state, and compare the planned steps as text. Times are in
-//! seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
-//! consecutive restarts. The helpers of the parent module build the pods, whose single container
-//! is `main`, and their attempts (runs). `running(n)` is the attempt after `n` restarts, and
-//! `running(0)` has the ID `id0`. `one(policy)` is a pod with that restart policy.
+//! An `Attempt` is one run of that container. `running(n)` is the attempt after `n` restarts, with
+//! the ID `id{n}`. `one(policy)` is a pod with that restart policy.
 
 use std::path::Path;
 
@@ -14,8 +12,8 @@ use super::*;
 use crate::pod::checkpoint::{Checkpoint, Stopping, restore};
 use crate::pod::plan::backoff::reset_for_changed_containers;
 
-/// Returns the steps that a restarted daemon plans, given the checkpoints in `directory` and the
-/// container's `last` run.
+/// Returns the steps that a restarted daemon plans after the container's `last` run. `directory`
+/// holds the *checkpoints*: files that record a postStart hook or a stop that is in progress.
 fn planned(directory: &Path, pod: &Pod, last: Attempt, now: i64) -> String {
     let mut observed = with(ready(), "main", vec![last]);
     restore(directory, &mut observed, at(now));

@@ -2,6 +2,10 @@
 //!
 //! A status is shown as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
 //! STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready.
+//!
+//! - `one(policy)` is a pod with that restart policy and the single container `main`.
+//! - `ready()` is a state in which the sandbox, the volumes and the images are set up.
+//! - An *attempt* is one run of a container. `running(n)` is a running attempt after `n` restarts.
 
 use super::*;
 
@@ -29,12 +33,7 @@ fn second_exited(code: i32) -> Attempt {
 
 const NOT_READY: &str = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
 
-/// A pod, its observed state, and the status that is expected at the time `now`. The cases use
-/// these helpers:
-///
-/// - `one(policy)` is a pod with that restart policy and the single container `main`.
-/// - `ready()` is a state in which the sandbox, the volumes and the images are set up.
-/// - `running(n)` is a running attempt, which is one run of a container, after `n` restarts.
+/// A pod, its observed state, and the status that is expected at the time `now`.
 struct Case {
     name: &'static str,
     pod: Pod,

@@ -1,8 +1,7 @@
 //! Starts and stops the actors of static pods. An *actor* is the task that runs one pod.
 //!
-//! [`BoundPods`] holds the actors of all pods that are bound to this node. Its `actors` are channels,
-//! by pod UID, on which each actor receives a [`PodUpdate`]. Setting the update's `is_object_deleted` stops the
-//! pod.
+//! `BoundPods::actors` has a channel to the actor of each pod on this node, by pod UID. Sending a
+//! [`PodUpdate`] with `is_object_deleted` set stops the pod.
 
 use std::sync::Arc;
 
@@ -65,8 +64,8 @@ impl BoundPods {
                 });
             }
         }
-        // An orphan is a pod that is known only from containers or files on this node. It is
-        // stopped only once its source of manifests has been read and does not contain it.
+        // An orphan is a pod that is known only from containers or files on this node. `is_removed`
+        // is false until the manifests have been read, so no orphan is stopped before that.
         self.terminate_orphans(|uid| is_static(uid) && wanted.is_removed(uid));
         wanted
     }

@@ -143,9 +143,9 @@ impl Monitor<'_> {
         let (containers, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
         let health = self.read(path, mounts).await;
         let states = Vec::from_iter(containers.into_iter().zip(health.mounts));
-        // Restart the containers whose mounts are stale, so that they get the node's new mount. The
-        // node can remount only a *shared* volume, a network file system that it mounts itself. For
-        // any other volume, a restart would not help.
+        // Restart the containers whose mounts are stale, so that they get the node's new mount.
+        // That helps only with a *shared* volume, a network file system that the node itself
+        // remounts.
         if shared::is_target(path) {
             // These containers' mounts were stale in both this check and the previous check.
             for holder in self.previously_lost.confirm(&states) {

@@ -113,6 +113,7 @@ mod tests {
             ("1", Readable, false),
             ("1", Lost, false),
             ("1", Lost, true),
+            // The restarted container has a new ID, so its count starts again.
             ("2", Lost, false),
             ("2", Failing(EIO), false),
             ("2", Failing(EIO), false),
