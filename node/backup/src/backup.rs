@@ -117,10 +117,8 @@ impl Run<'_> {
             }
             result = self.save_and_check(capture::survey(self.context)?, files);
         }
-        // For unchanged files, restic reuses the data of the previous backup. If the repository has
-        // lost that data, the new snapshot lacks it too (`Incomplete`), or restic itself fails.
-        // So if the last check finished and this run has found damage, read every file again, which
-        // uploads the lost data anew.
+        // A damaged repository can make the backup fail, because restic does not upload unchanged
+        // files again even if their data is lost. Reading every file uploads that data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
         let has_found_damage = self.health.is_some() && self.was_damaged;
         if may_lack_data && !is_out_of_space(&result) && has_found_damage {
@@ -236,13 +234,13 @@ impl Run<'_> {
         let rejected = std::mem::take(&mut self.rejected);
         self.snapshots
             .retain(|snapshot| !rejected.contains(&snapshot.short_id));
-        // Find a backup that is known to have all its data. If even the newest one lacks data, only
-        // the rejected snapshots may be removed.
+        // Old backups may be removed only if a restorable one remains, so find that one.
         let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
             // This run's backup has passed `require_data`.
             (Ok(backup), _) => Some(backup.clone()),
             // This run has failed, so the newest existing backup is tested instead.
             (Err(_), Some(newest)) => match self.require_data(newest) {
+                // It lacks data too, so remove only this run's own incomplete snapshots.
                 Err(JobError::Incomplete) if !rejected.is_empty() => {
                     let ids = Vec::from_iter(rejected.iter().map(String::as_str));
                     self.restic.forget(&ids)?;

@@ -5,9 +5,8 @@
 //! 2. `checksum_of_source` waits until the pods have stopped, and computes the volume's checksum.
 //! 3. `export` writes a tar archive on the source, which `import` extracts on the target.
 //!
-//! Both `restore` and `import` call `create` for the volume's new directory. That function fills a
-//! [`ScratchDirectory`], verifies it, and only then gives it its final name. A directory with that
-//! name may be in use, and is never written again.
+//! A restore or an import builds the volume in a temporary directory, verifies it, and only then
+//! gives it its final name. From then on it may be in use, so no job writes to it again.
 //!
 //! A job that has only a size to report returns `Outcome::Checked`.
 
@@ -266,8 +265,8 @@ impl<'a> ScratchDirectory<'a> {
         Ok(path)
     }
 
-    /// Deletes the directory. `retire` renames it for deletion and `purge` deletes what was
-    /// renamed, so the first `purge` finishes an earlier deletion that was interrupted.
+    /// Deletes the directory: `retire` renames it, and `purge` deletes the renamed directory. The
+    /// first `purge` finishes an earlier deletion that was interrupted.
     fn discard(&self) -> std::io::Result<()> {
         let purge = || drop(local_path::purge(&self.root, &self.name));
         purge();
@@ -283,9 +282,8 @@ impl Drop for ScratchDirectory<'_> {
     }
 }
 
-/// Calls `write_content` on `path`. An extended attribute holds the ID of the directory's disk
-/// quota (its project), and copying overwrites it with the source's value. So the attribute is
-/// saved first and put back afterwards, even if `write_content` fails.
+/// Calls `write_content` on `path`, and then restores the extended attribute that holds the
+/// directory's quota project ID. Copying overwrites that attribute with the source's value.
 fn keeping_quota_project(
     path: &Path,
     write_content: impl FnOnce(&Path) -> Result<(), JobError>,

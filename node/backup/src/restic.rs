@@ -1,13 +1,7 @@
 //! Runs the commands of restic (0.14 or later) on the repository of one PersistentVolumeClaim.
 //!
 //! In restic's terms, a snapshot refers to *blobs*, which are stored in files called *packs*. The
-//! *index* says which pack has which blob. A command is killed if it reads almost nothing for the
-//! duration of its stall timeout. A repository in a directory has a filler file, the [`Reserve`],
-//! which is deleted to make room when the disk is full.
-//!
-//! `Restic::command` builds every command. `run` executes one with a retry for stale locks, and
-//! `query` executes one that prints a result. `check`, `backup` and `restore` follow restic's
-//! output while it runs, so they call `program::run` themselves.
+//! *index* says which pack has which blob.
 
 pub mod damage;
 pub mod directory;
@@ -39,8 +33,8 @@ use snapshot::Snapshot;
 
 /// restic's exit code for a snapshot that lacks some files.
 const EXIT_INCOMPLETE: i32 = 3;
-/// The stall timeout of a command that only queries the repository. restic 0.14 has no timeout, and
-/// 0.17 retries for 15 minutes.
+/// A command is killed if it reads almost nothing for the duration of its *stall timeout*. This one
+/// is for queries. restic 0.14 has no timeout of its own, and 0.17 retries for 15 minutes.
 const QUERY_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -197,9 +191,9 @@ impl<'a> Restic<'a> {
     /// older than 30 minutes.
     pub fn unlock(&self) -> Result<(), JobError> {
         let mut command = self.command(Mount::None, &["unlock"])?;
-        // restic keeps a lock if a process has the PID that the lock records. Each command has its
-        // own PID namespace, so `unlock` could get that very PID, and would keep a stale lock. To
-        // prevent that, `unlock` gets a low PID, and all other commands get high ones.
+        // `unlock` must not run with the PID that a stale lock records, or restic would take the
+        // lock for a live one. PIDs can repeat, because each command has its own PID namespace. So
+        // `unlock` gets a low PID, and all other commands get high ones.
         command.env(process::LOW_PID_VARIABLE, "1");
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
@@ -268,8 +262,9 @@ impl<'a> Restic<'a> {
         repository::open_or_create(listing, || self.snapshots(), || self.run(&["init"]))
     }
 
-    /// If the repository is a directory, checks that it is reachable, and fills, releases or
-    /// leaves its filler file. Releasing deletes that file, so restic can prune on a full disk.
+    /// If the repository is a directory, checks that it is reachable. Such a repository has a
+    /// filler file, the *reserve*, which is deleted (`Release`) so that restic can prune on a full
+    /// disk.
     fn visit_directory(&self, reserve: Reserve) -> Result<(), JobError> {
         if !self.repository.base.starts_with("s3:") {
             directory::visit(self.context, self.repository, reserve)?;
@@ -290,7 +285,8 @@ impl<'a> Restic<'a> {
         let command = self.command(Mount::None, &args)?;
         let mut damage = Damage::default();
         let mut has_checked_packs = false;
-        // Whether no line has arrived since the last `BytesWritten`.
+        // `BytesWritten` arrives about 20 times a second, and serves as a timer. `is_silent` says
+        // that restic has printed no line since the last tick.
         let mut is_silent = false;
         let result = program::run(self.context, command, STALL_TIMEOUT, |event| {
             self.report_progress(&event);
@@ -301,9 +297,8 @@ impl<'a> Restic<'a> {
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // restic 0.14 would retry each lost pack for a minute, so stop it once it has
-                // reported the lost packs and its output has paused. `BytesWritten` serves as a
-                // timer that ticks about 20 times a second: two ticks without a line are a pause.
+                // Stop restic once it has reported the lost packs and its output has paused.
+                // Version 0.14 would otherwise retry each lost pack for a minute.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
                 }

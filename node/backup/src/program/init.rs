@@ -1,14 +1,12 @@
 //! The init process (PID 1) of the PID namespace in which a backup program, restic or tar, runs.
 //! The init process joins the cgroup, starts the program, and exits with the program's status.
 //!
-//! restic records its host name and its PID in each repository lock. `restic unlock` removes a lock
-//! from the same host if no process has the lock's PID, which it tests by sending SIGHUP. In a PID
-//! namespace, that signal cannot hit an unrelated program. But if every restic had the same PID,
-//! `unlock` would find itself under that PID and keep every lock. So `unlock` gets a low PID, and
-//! every other command gets a high PID.
+//! `restic unlock` gets a low PID, and every other command a high one. The reason is that restic
+//! writes its PID into each repository lock, and `unlock` keeps a lock from this host if a process
+//! has that PID. If every restic had the same PID, `unlock` would find itself and keep stale locks.
 //!
-//! For example, a killed `restic backup` leaves a lock with the PID 4711. `restic unlock` then runs
-//! with a low PID in a new namespace. It finds no process 4711 there, and removes the lock.
+//! `unlock` tests for that process by sending SIGHUP. In a PID namespace, the signal cannot hit an
+//! unrelated program.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -61,9 +59,8 @@ fn choose_next_pid() {
         use_up_one_pid();
         return;
     }
-    // `/proc` is still the node's, so it shows this process's PID outside the namespace. Give
-    // restic that number as its PID inside, so that the PID in restic's messages about a lock
-    // identifies a process on the node.
+    // Give restic the PID that this process has on the node, so that restic's messages about a lock
+    // identify a process there. `/proc` is still the node's, so it shows that PID.
     let link = std::fs::read_link("/proc/self").unwrap_or_default();
     let pid_on_node: u32 = link.to_string_lossy().parse().unwrap_or(0);
     let next_pid = pid_on_node.max(HIGH_PID);

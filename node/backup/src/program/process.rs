@@ -20,9 +20,8 @@ use crate::spawn;
 pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
 pub(crate) const CGROUP_VARIABLE: &str = "CARAVEL_CGROUP";
-/// The environment variable that makes the init process give the program a low PID. It is set for
-/// `restic unlock`, which would take a stale lock for a live one if its own PID were the PID in
-/// that lock.
+/// The environment variable that gives the program a low PID, whereas all others get high ones. It
+/// is set for `restic unlock`, which would keep a stale lock that names its own PID.
 pub(crate) const LOW_PID_VARIABLE: &str = "CARAVEL_LOW_PID";
 /// The init process uses a shell's exit codes: 127 for a missing program, and 128 plus the signal's
 /// number for a killed program.

@@ -99,8 +99,8 @@ impl Damage {
     /// check.
     pub fn repair(&self, version: (u32, u32), was_repaired: bool) -> Repair<'_> {
         let corrupt_packs = Vec::from_iter(self.corrupt_packs.iter().map(String::as_str));
-        // Missing blobs together with unindexed packs suggest that an index file was lost. An
-        // interrupted backup also leaves such packs, so a rebuild is tried only as a first repair.
+        // Missing blobs together with unindexed packs suggest a lost index file. But an interrupted
+        // backup also leaves such packs, so the index is rebuilt only if no repair has run yet.
         let may_lack_index = self.has_incomplete_snapshots && self.has_unindexed_packs;
         if self.has_corrupt_index {
             // restic's local cache may have an intact copy of the index, which would hide the
@@ -190,6 +190,7 @@ mod tests {
             (NEW, truncated, run("repair packs cd")),
             (OLD, truncated, Repair::Impossible(vec!["cd"])),
             (OLD, &lost_index, run("rebuild-index")),
+            // No repair helps an incomplete snapshot if the index itself is intact.
             (OLD, missing_blob, Repair::None),
             (NEW, "  id 12 not found in repository", Repair::None),
             (

@@ -1,9 +1,7 @@
 //! Saves a point-in-time snapshot of a volume, while pausing its pods as briefly as possible.
 //!
 //! [`survey`] first scans the volume while its pods run. [`save`] then runs `restic backup` up to
-//! three times, until the snapshot is consistent. Each run is a *pass*, and uploads only what has
-//! changed since the previous pass or backup. Its snapshot is a draft until it is tagged as a
-//! backup.
+//! three times, until the snapshot is consistent. Each run, or *pass*, uploads only the changes:
 //!
 //! 1. The live pass saves the volume while the pods run. It is consistent if they wrote nothing.
 //! 2. The staged pass pauses the pods only to copy the changed files into a [`View`], a frozen
@@ -90,8 +88,9 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     })
 }
 
-/// Saves one snapshot that is tagged `consistent`, and may leave drafts behind. restic skips the
-/// files that are unchanged since the snapshot `parent`. Without a parent, it reads every file.
+/// Saves one snapshot, and tags it as a backup. Until then a snapshot is a *draft*, and the drafts
+/// of earlier passes may be left behind. restic skips the files that are unchanged since the
+/// snapshot `parent`. Without a parent, it reads every file.
 pub(crate) fn save(
     context: &Context<'_>,
     restic: &Restic<'_>,
@@ -158,8 +157,7 @@ struct Passes<'a> {
 
 impl Passes<'_> {
     /// Runs a staged pass without a live pass before it. Returns `None` if a live pass must come
-    /// first: because much has changed, because the volume is idle and may need no pause at all, or
-    /// because no view is possible.
+    /// first.
     fn start_with_staged_pass(
         &self,
         state: &IndexedScan,
@@ -180,6 +178,7 @@ impl Passes<'_> {
         let (files, bytes) = index.changes_since(changed_since);
         let is_idle = state.scan.latest_ctime < self.recent_since;
         let has_changed_much = files > FEW_FILES || bytes > FEW_BYTES;
+        // An idle volume may need no pause at all, and copying many changes would need a long one.
         if is_idle || has_changed_much {
             return Ok(None);
         }
@@ -271,8 +270,8 @@ impl Passes<'_> {
             may_be_torn: parent.may_be_torn,
             mapped,
         };
-        // Copying gives up before the pause runs out. That failure only means that no view is
-        // possible, so another pass can follow. A pause that runs out would fail the backup.
+        // Give up copying well before `max_pause`, so that another pass can follow. Exceeding
+        // `max_pause` would fail the whole backup.
         let budget = self.max_pause * 3 / 4;
         let staged = view::stage(
             source,

@@ -1,13 +1,10 @@
-//! Serves a view as a read-only FUSE file system. A *view* is the point-in-time image of a volume
-//! that a backup job uploads with restic. The file system is mounted only in restic's mount
-//! namespace.
+//! Serves a *view*, a point-in-time image of a volume, as a read-only FUSE file system from which
+//! restic makes a backup. It is mounted only in restic's mount namespace. The server's threads exit
+//! when that namespace and the mount's descriptor are gone.
 //!
-//! The server's threads exit when that namespace and the mount's descriptor are gone.
-//!
-//! A view has the metadata of every file in its *index*, but has copies of only the files that
-//! changed since the last backup. The other files are read from the live volume. If such a read
-//! finds that the file has changed since the view was taken, the view is *stale*, and the job kills
-//! restic.
+//! A view has every file's metadata in `view.index`, but has copies of only the files that changed
+//! since the last backup. The other files are read from the live volume. If one of those has
+//! changed meanwhile, the view is *stale*, and the backup job kills restic.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -242,8 +239,8 @@ impl fuser::Filesystem for Server {
         match contents {
             Ok(contents) => reply.data(&contents),
             Err(errno) => {
-                // Delay the error. If restic received it, restic would save a snapshot without the
-                // file. The job kills restic meanwhile, and then drops the stale view.
+                // restic must not receive the error, or it would save a snapshot without the file.
+                // So wait until the backup job has killed restic and dropped the stale view.
                 let failed = Instant::now();
                 while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ_DELAY {
                     std::thread::sleep(POLL);

@@ -1,10 +1,9 @@
-//! Records a *view*, a frozen image of a volume for a backup, while the pods are paused. A single
-//! walk of the directory tree puts the metadata of every file into an [`Index`], and copies the
-//! changed files into a temporary file, the [`Spool`].
+//! Records a frozen image of a volume for a backup, while the pods are paused. One walk of the
+//! directory tree puts every file's metadata into an [`Index`], and copies the changed files into a
+//! temporary file, the [`Spool`].
 //!
-//! Change times (ctimes) show whether the image is consistent. Before the walk, [`stage`] reads the
-//! file system's clock as a *barrier*. A file with a later ctime was written during the pause, so
-//! the recording fails.
+//! Nothing may write during the walk, or the image would be inconsistent. [`stage`] detects a write
+//! by the file's change time (ctime), and then fails.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,8 +25,8 @@ const MIN_COPY_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Selection<'a> {
     /// Files that were changed at or after this time, in Unix seconds.
     pub since: i64,
-    /// Whether the backup's parent snapshot may have caught the changed files in the middle of a
-    /// write. If so, restic must read them again.
+    /// Whether restic's previous snapshot may have read the changed files in the middle of a write.
+    /// If so, restic must read them again.
     pub may_be_torn: bool,
     /// Files that pods have mapped for writing, by inode number.
     pub mapped: &'a BTreeSet<u64>,
@@ -56,9 +55,8 @@ pub(crate) fn stage(
         if spool.find(inode).is_some() {
             return Ok(None);
         }
-        // A ctime after the barrier means that something wrote during the pause, unless the file
-        // already had that ctime in the earlier index. A file can have such a future ctime after
-        // the clock was set back.
+        // Fail if the file was written during the pause. A ctime that the earlier index already has
+        // is not such a write: it is only later because the clock was set back.
         if ctime > barrier && earlier.record(inode).map(|record| record.ctime) != Some(ctime) {
             return Err(JobError::Changed);
         }
