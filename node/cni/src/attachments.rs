@@ -163,8 +163,7 @@ impl Attachments {
         network: Network,
         mut request: Request<'_>,
     ) -> Result<Vec<IpAddr>, CniError> {
-        // Remove the pod's earlier attachments. A failure stops this ADD only if the ADD would run
-        // the same plugins again.
+        // Remove the pod's earlier attachments. If that fails, go on unless addresses could leak.
         if let Err(error) = self.delete(request.uid).await
             && self.would_repeat_undeleted_add(request.uid, &network)
         {
@@ -207,9 +206,8 @@ impl Attachments {
         added
     }
 
-    /// Whether an ADD for `network` would run again all the plugins whose DEL has failed for an
-    /// earlier attachment of this pod. Those plugins may still hold the pod's earlier address, and
-    /// each further ADD could leak another one.
+    /// Whether `network` has all the plugins whose DEL has failed for this pod. Those plugins may
+    /// still hold the pod's earlier address, so each further ADD could leak another one.
     ///
     /// A record from before the daemon's start does not count, because a DEL that fails after a
     /// reboot must not keep the pod from starting.
