@@ -205,6 +205,7 @@ fn an_image_name_takes_precedence_over_an_id_prefix() {
         image("cafe2", "docker.io/library/cafe1:latest".into()),
     ];
     for (name, expected) in [
+        // `cafe1` is both the first image's ID and the second image's name.
         ("cafe1", Ok(Some("sha256:cafe2"))),
         ("sha256:cafe1", Ok(Some("sha256:cafe1"))),
         ("cafe2", Ok(Some("sha256:cafe2"))),
@@ -268,8 +269,8 @@ fn a_login_is_sent_only_to_its_registry() {
 fn each_stage_is_reported_once_and_in_order() {
     let pod = || "pod".to_owned();
     let id = || "new".to_owned();
-    // The tracker turns the runtime's transitions into CRI events, and fills in any skipped stages
-    // (Created, Started, Stopped, Deleted). Each expected event is written as `id:stage`.
+    // The tracker turns the runtime's transitions into CRI events, written here as `id:stage`. It
+    // fills in skipped stages, and reports nothing for a repeated stage or an unknown container.
     let mut tracker = Tracker::new(&snapshot());
     for (transition, expected) in [
         (Transition::SandboxCreated { pod: pod() }, "sandbox:Created"),
@@ -290,6 +291,7 @@ fn each_stage_is_reported_once_and_in_order() {
             Transition::SandboxRemoved { pod: pod() },
             "sandbox:Stopped sandbox:Deleted",
         ),
+        // In the initial snapshot, `aa1` is running and `aa2` has already exited.
         (Transition::Exited { id: "aa1".into() }, "aa1:Stopped"),
         (Transition::Exited { id: "aa2".into() }, ""),
     ] {
