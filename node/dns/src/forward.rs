@@ -71,6 +71,7 @@ impl Forwarder {
         let mut queue = VecDeque::from(self.order(nameservers));
         while let Some((is_last_resort, address)) = queue.pop_front() {
             let start = Instant::now();
+            // Even an error reply is better than waiting for a last resort.
             if start >= deadline || (is_last_resort && last_reply.is_some()) {
                 break;
             }

@@ -171,7 +171,7 @@ impl Resolver {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Arc<Entry>> {
-        // Read the count before the nameservers, because a flush follows each change of them.
+        // Read the count first, so that any later change of the nameservers shows as a new flush.
         let flushes_before = self.flushes.load(Ordering::SeqCst);
         let settings = self.view.read().settings.clone();
         let nameservers = match settings.nameservers(&question.text()) {

@@ -49,7 +49,6 @@ fn resolver(nameservers: &[SocketAddr], stub: Option<SocketAddr>) -> Resolver {
     ];
     let mut nodes = Hosts::default();
     nodes.add("node-1", [192, 0, 2, 11].into());
-    // This address is also an endpoint of `many`.
     nodes.add("node-2", [10, 42, 0, 7].into());
     let mut view = View::new("cluster.local");
     view.zone = Some(Arc::new(Zone::build("cluster.local", &services, &slices)));
@@ -164,6 +163,7 @@ async fn each_name_is_answered_by_its_source() {
                 A,
                 "NoError first web 10.43.0.5",
             ),
+            // The CNAME chain is returned although `web` has no IPv6 address.
             ("second.ns.svc.cluster.local", AAAA, "NoError first web"),
             ("second.ns.svc.cluster.local", CNAME, "NoError first"),
             (
@@ -176,6 +176,7 @@ async fn each_name_is_answered_by_its_source() {
             ("node-1", A, "NoError 192.0.2.11"),
             ("node-1", AAAA, "NoError"),
             ("11.2.0.192.in-addr.arpa", PTR, "NoError node-1."),
+            // This address is also an endpoint of `many`, but the node's name wins.
             ("7.0.42.10.in-addr.arpa", PTR, "NoError node-2."),
             ("nas.home", A, "NoError 192.0.2.9"),
             ("db.corp", A, "NoError 192.0.2.2"),

@@ -195,10 +195,8 @@ impl Zone {
         }
     }
 
-    /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
-    /// another Service lists that address as an endpoint. An endpoint without a hostname is named
-    /// by its dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the
-    /// address a hostname.
+    /// Returns the PTR records of an address. A cluster IP gets only its Service's name. An
+    /// endpoint gets its hostnames, or if it has none, its dashed IP, as in `10-42-1-4.web.ns.svc`.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
         let (mut proper_names, mut dashed_names) = (Vec::new(), Vec::new());
         let dashed_ip = dashed(ip);
