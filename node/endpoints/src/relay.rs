@@ -1,8 +1,8 @@
-//! Relays the node agent's feed through a Unix socket to a *client*, which is the node's DNS server
-//! or Ingress proxy. The *feed* is the stream of Services, EndpointSlices and Nodes that the agent
-//! receives from an API server. A *table* is a snapshot of those objects at one revision.
+//! Relays Services, EndpointSlices and Nodes from the node agent to the node's DNS server or
+//! Ingress proxy, through a Unix socket. The agent receives them from an API server in one stream,
+//! the *feed*. While there is no feed, the socket's clients watch the API server themselves.
 //!
-//! A client first gets the whole table, and then the differences from the last table that it got.
+//! A client first gets a snapshot of all objects (a `Table`), and then only the differences.
 //! Nothing is queued for a slow client: it skips to the latest table. A connection looks like this:
 //!
 //! ```text
@@ -38,10 +38,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CLIENTS: usize = 8;
 /// A client that takes longer than this to read one update is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
-/// While the agent has no feed, a client watches the API server itself. When the feed returns, it
-/// may be behind that watch, and the client would go back to older data. The relay therefore waits
-/// up to this long for the feed to reach the client's revision. The feed may never reach it,
-/// because the feed omits writes that change only fields that it does not carry.
+/// How long the relay waits for the feed to reach a client's revision, so that the client does not
+/// go back to older data. The wait needs a limit, because the feed skips irrelevant writes and so
+/// may never reach that revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]

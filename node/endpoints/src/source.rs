@@ -126,10 +126,8 @@ struct Reader {
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// Whether the agent has sent `Ready`, and waits for `highest_revision` as the reply. The
-    /// agent's feed may be behind the watches, and its lists would then undo changes that this
-    /// process has already seen. So the agent lets its feed catch up to that revision first. The
-    /// reply is sent before the next read, by which time the watches have stopped.
+    /// Whether the agent has sent `Ready`, and waits for `highest_revision` as the reply. It lets
+    /// its feed catch up to that revision, so that its lists undo nothing that the watches saw.
     owes_revision: bool,
 }
 
@@ -157,7 +155,8 @@ impl Reader {
             },
         };
         if connection.owes_revision {
-            // Reset the value, so that the next reply covers only the watches that run later.
+            // The watches have stopped by now. Reset the value, so that the next reply covers only
+            // the watches that run later.
             let revision = self.highest_revision.swap(0, Relaxed);
             connection.socket.write_u64(revision).await?;
         }

@@ -62,7 +62,7 @@ impl Trim for EndpointSlice {
         let annotations = self.metadata.annotations.as_mut();
         let scale_to_zero =
             annotations.and_then(|all| all.remove_entry(caravel_net::SCALE_TO_ZERO));
-        // Drop a value that is longer than `asleep`, the longest valid one.
+        // Drop the annotation if it is longer than its valid values, `awake` and `asleep`.
         let scale_to_zero =
             scale_to_zero.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
         self.metadata = ObjectMeta {

@@ -97,7 +97,7 @@ async fn a_client_watches_only_while_the_agent_has_no_feed() {
         ("a change", synced(2, "a"), 1, "-b+a"),
         ("the agent restarts", FeedState::Stopped, 3, ""),
         ("the agent is back", synced(3, "c"), 1, "[c]"),
-        // The watch starts after at most twice `GRACE`, which is 10 seconds.
+        // The watch starts once the agent has been silent for 5 to 10 seconds.
         ("the agent stays down", FeedState::Stopped, 11, "[listed]"),
         // The watch is at revision 50.
         ("the feed is behind the watch", synced(49, "old"), 2, ""),
