@@ -1,25 +1,21 @@
 //! The ledger, which tracks the fenced pods of this node. A *fenced* pod has opted in to run only
 //! while its node keeps renewing its Lease.
 //!
-//! Each renewal *lists* the fenced pods in an annotation of the Lease, and extends their deadlines.
-//! If a deadline passes, an *enforcer*, which is a process outside the daemon, kills the pod. The
-//! task that runs a pod's containers, its *actor*, asks the ledger for the pod's [`Permit`].
-//!
-//! If the renewals stop, the control plane lets the listed pods run elsewhere. So a listed pod must
-//! never run here without a deadline, even after a reboot, with a stale cache, or after a lost
-//! response. A pod therefore gets a deadline and a record on disk before any renewal lists it. Both
-//! stay until the pod has released its volumes, or has opted out and a renewal no longer lists it.
-//!
-//! After a renewal, a new or stopped pod is read from the API server, to confirm that it still
-//! belongs to this node. A pod's permit changes as follows:
+//! Each renewal lists the fenced pods in the Lease, and extends their deadlines. If the renewals
+//! stop, a process outside the daemon, the *enforcer*, kills each pod at its deadline, and the
+//! control plane lets the pods run elsewhere. A pod's [`Permit`] to run changes as follows:
 //!
 //! ```text
-//! the pod opts in                               Unconfirmed
-//! a renewal lists it, and it is confirmed       Granted
-//! its deadline passes without a renewal         Expired
-//! an enforcer has killed it                     Stopped
-//! a renewal succeeds, and it is confirmed       Granted
+//! the pod opts in                                                        Unconfirmed
+//! a renewal succeeds, and the API server confirms that it belongs here   Granted
+//! its deadline passes without a renewal                                  Expired
+//! the enforcer has killed it                                             Stopped
+//! a renewal succeeds, and the API server confirms the pod again          Granted
 //! ```
+//!
+//! A pod that the Lease lists must never run here without a deadline, even after a reboot or a lost
+//! response. So the pod gets a deadline and a record on disk before it is first listed. Both stay
+//! until the pod has released its volumes, or has opted out and is no longer listed.
 
 mod renewal;
 #[cfg(test)]
@@ -73,10 +69,10 @@ struct Entry {
     is_opted_in: bool,
     /// Whether a consistent read after a renewal has shown that the pod still belongs to this node.
     is_confirmed: bool,
+    /// The state of the pod's *actor*, the task that runs the pod's containers.
     actor: Actor,
 }
 
-/// The state of the pod's actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Actor {
     /// No actor has asked for the permit yet.

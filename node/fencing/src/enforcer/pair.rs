@@ -1,13 +1,9 @@
-//! Keeps two enforcer processes running. A *fenced* pod may run only while its node keeps renewing
-//! its Lease. An *enforcer* is a process outside the daemon that kills such a pod if the Lease is
-//! not renewed in time. With two enforcers, that still happens while one is dead, frozen or being
-//! upgraded. Only the first enforcer feeds the watchdog device.
+//! Keeps two *enforcer* processes running outside the daemon. If the node fails to renew its Lease
+//! in time, they kill the *fenced* pods, which may run only while that Lease is valid. There are
+//! two in case one is dead, frozen or being upgraded. Only the first feeds the watchdog device.
 //!
 //! Each process is configured by an *order* file, which the daemon writes, and exits when that file
 //! changes or is removed. The process writes a status file as its heartbeat.
-//!
-//! `ensure` calls `ensure_process` for each of the two. That function keeps a healthy process with
-//! an up-to-date order, and calls `replace` for any other.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -90,8 +86,8 @@ impl Pair {
         device: Option<PathBuf>,
     ) -> Result<Duration, EnforcerError> {
         let old = read::<Status>(&status_path(path)).ok();
-        // Build the wanted order with the running process's ID, so that it equals the stored order
-        // unless the configuration or the version has changed.
+        // Reuse the running process's ID, so that this order differs from the stored one only if
+        // the configuration or the version has changed.
         let mut order = Order {
             id: old.as_ref().map_or(0, |status| status.id),
             version: env!("CARGO_PKG_VERSION").into(),

@@ -2,9 +2,8 @@
 //! node renews its Lease. When a pod's deadline for the next renewal passes, this process kills the
 //! pod and aborts its mounts of network file systems, which discards their pending writes.
 //!
-//! A pod is *overdue* if its deadline has passed and it is not yet confirmed as stopped. While a
-//! pod is overdue, the process stops feeding the watchdog device, so the machine is reset if the
-//! pod cannot be stopped.
+//! A pod is *overdue* from its deadline until it is confirmed as stopped. Meanwhile the process
+//! does not feed the watchdog device, so the machine is reset if the pod cannot be stopped.
 //!
 //! The loop must never block, or the watchdog would reset the machine. So it touches only the run
 //! directory and cgroups, and writes no log. Each expired pod is stopped by its own thread.

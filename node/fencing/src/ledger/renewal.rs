@@ -6,8 +6,7 @@
 //! then *revokes* them: it records their UIDs in the Lease, and deletes them so that they can run
 //! elsewhere.
 //!
-//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. It then reads each pod
-//! that `extend` has returned from the API server, passes it to `confirm`, and calls `finish`.
+//! A renewal calls `begin`, writes the Lease, and then calls `extend`, `confirm` and `finish`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -77,9 +76,8 @@ impl Ledger {
     /// pods, from the API server's response. Returns the pods that the caller must read and
     /// [`Self::confirm`].
     ///
-    /// A new or stopped pod may start only after such a read. While the node was not renewing, the
-    /// leader may have revoked the pod, deleted it, and then removed its UID from the Lease. The
-    /// pod is then missing from `revoked`, and only the read shows that it is gone.
+    /// A new or stopped pod may start only after that read, because `revoked` can miss it: the
+    /// leader removes a UID from the Lease once it has deleted the pod.
     pub fn extend(
         &self,
         renewal: &Renewal,
@@ -105,9 +103,8 @@ impl Ledger {
                     self.deadlines.set(uid, renewal.deadline)?;
                     !entry.is_confirmed || renewal.opted_out.contains(uid)
                 }
-                // The pod was killed. While its actor, the task that runs the pod, is `Active`, the
-                // actor has not noticed that, and the pod must not resume. Otherwise the pod is
-                // read, so that `confirm` can resume or release it.
+                // The pod was killed. `confirm` can resume or release it, but not while the task
+                // that runs the pod (its *actor*) is `Active`, and so has not noticed the kill.
                 (Term::Stopped, false) => entry.actor != Actor::Active,
                 // A revoked pod stays stopped. A pod whose deadline has passed must be killed first.
                 (Term::Stopped, true) | (Term::Expired(_), _) => false,

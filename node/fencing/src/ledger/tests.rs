@@ -30,10 +30,10 @@ fn open(root: &Path) -> Ledger {
 ///   pod's right to run on this node.
 /// - `deleted`, `replaced`, `finalizing`: the Lease is renewed, but the pod is missing, has another
 ///   UID, or was force-deleted and is kept only by a finalizer.
-/// - `expire`, `stop`: the time until which the pod may run passes, or its containers are confirmed
-///   to have been killed.
-/// - `idle`, `starting`: the pod's worker asks for the permit, without or with a container start in
-///   progress.
+/// - `expire`: the time until which the pod may run passes.
+/// - `stop`: the pod's containers are confirmed to have been killed.
+/// - `idle`: the pod's worker asks for the permit, and has no container.
+/// - `starting`: the pod's worker asks for the permit while it is starting a container.
 /// - `release`: the pod has been cleaned up.
 /// - `restart`, `reboot`: the daemon or the whole machine restarts.
 fn permit_after(events: &str) -> Permit {
@@ -101,11 +101,13 @@ fn a_pod_starts_only_while_it_provably_belongs_to_this_node() {
         // After a reboot, a fenced pod counts as expired.
         ("opt-in reboot opt-out", Expired),
         ("opt-in renew reboot stop idle renew", Granted),
+        // The pod is deleted and has no worker to clean it up, so the ledger releases it.
         ("opt-in renew reboot stop deleted", NotFenced),
         // A pod that opts out stays fenced until a renewal has confirmed it.
         ("opt-in renew opt-out", Granted),
         ("opt-in renew opt-out renew reboot", NotFenced),
         ("opt-in renew opt-out expire stop idle revoked", Stopped),
+        // A released pod leaves no record that a reboot could find.
         ("opt-in renew release reboot", NotFenced),
     ] {
         assert_eq!(permit_after(events), expected, "{events}");
