@@ -51,7 +51,7 @@ pub enum PeerUse {
     /// Only layers may come from peers. The manifest must come from the registry.
     Layers(Arc<dyn Peers>),
     /// Layers may come from peers, and so may a whole image if the pull from the registry fails.
-    /// Peers offer only *shared* images, which are those that needed no credentials.
+    /// Peers offer only the images that they pulled without credentials (*shared* images).
     Images(Arc<dyn Peers>),
 }
 
@@ -122,8 +122,8 @@ impl ImageStore {
         for endpoint in
             registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
         {
-            // Each attempt has a login and its *proofs*: strings that identify the credential (see
-            // `Pull::run`). The last attempt uses the login of `registries.yaml`, if there is one.
+            // Try each credential, and then the login of `registries.yaml` or anonymous access. A
+            // credential's *proofs* are strings that identify it without revealing its password.
             let mut attempts: Vec<(Option<Login>, Vec<String>)> = credentials
                 .iter()
                 .map(|credential| (Some(credential.login.clone()), credential.proofs()))
@@ -244,9 +244,8 @@ struct Pull<'a> {
 }
 
 impl Pull<'_> {
-    /// Runs the attempt. `proofs` are strings that identify its credentials. If the login was
-    /// needed, the proofs are stored with the image, and only pods with the same credentials may
-    /// use the image.
+    /// Runs the attempt. If the registry required the login, `proofs` are stored with the image, so
+    /// that only pods with the same credentials may use it.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
         // Where the downloaded layers came from.
         let mut origins = BTreeSet::new();
@@ -367,10 +366,11 @@ impl Pull<'_> {
         })
     }
 
-    /// If the store has pulled the image `digest` from this repository before, protects the image
-    /// from garbage collection, and returns the digest of its manifest. An image from another
-    /// repository does not count. Otherwise a pod could get someone else's private image from the
-    /// store, by pulling from a registry that merely announces that image's digest.
+    /// Returns the digest of the manifest if the store already has the image `digest`, and protects
+    /// the image from garbage collection.
+    ///
+    /// Only an image from this repository counts. Otherwise a pod could get someone else's private
+    /// image, by pulling from a registry that merely announces that image's digest.
     async fn pin_if_stored(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();

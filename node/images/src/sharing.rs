@@ -2,8 +2,7 @@
 //! transport. See docs/adr/065-*.
 //!
 //! A *peer* is another node. An image is *shared* if a node got it without credentials, and so may
-//! send it to any peer. A layer is requested by a *ticket*: a hash of the requesting node's name
-//! and the layer's diff ID (the digest of its uncompressed tar).
+//! send it to any peer. A *ticket* names a layer in a request.
 //!
 //! `serve` is the sending side, and `pull::peers` the receiving one. A pull without a registry
 //! sends these requests:
@@ -51,10 +50,9 @@ pub(crate) struct Offer {
     pub manifest: Option<String>,
 }
 
-/// Returns the *ticket* by which `node` requests a layer: a hash of the node's name and the diff
-/// ID. It proves that the node knows the diff ID, which only the image's configuration reveals. A
-/// peer that receives a ticket does not learn the diff ID, and cannot reuse the ticket under its
-/// own name.
+/// Returns the ticket by which `node` requests a layer. It proves that the node knows the layer's
+/// diff ID (the digest of its uncompressed tar), which only the image's configuration reveals. The
+/// ticket hides the diff ID from the peer, and is useless under another node's name.
 pub(crate) fn ticket(node: &str, diff_id: &str) -> String {
     digest_of(format!("caravel layer ticket\n{node}\n{diff_id}").as_bytes())
 }

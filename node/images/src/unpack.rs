@@ -1,17 +1,15 @@
 //! Unpacks verified blobs into layer directories, and commits those as an image. See
 //! docs/adr/032-*.
 //!
-//! An unpacked layer is *staged*: it is kept under a temporary name that contains the boot ID. The
-//! commit calls `syncfs` once for the whole image, and then renames its layers. A layer with its
-//! final name is therefore complete even after a power cut. A staged layer is reused after the
-//! process was killed, but not after a reboot, which may have lost unsynced data.
-//!
-//! A layer's directory has these names in turn, where the *diff ID* is the digest of its
-//! uncompressed tar:
+//! A layer with its final name must be complete, even after a power cut. So an unpacked layer is
+//! first *staged* under a temporary name. The commit calls `syncfs` once for the whole image, and
+//! only then renames its layers to their diff IDs (the digests of the uncompressed tars):
 //!
 //! ```text
 //! .unpack-XXXX-<diff ID>/root  ->  .staged-<boot ID>-<diff ID>  ->  <diff ID>
 //! ```
+//!
+//! The boot ID keeps a staged layer from being reused after a reboot, which may lose unsynced data.
 //!
 //! If the node shares images with other nodes, unpacking also writes a tar-split *record*, from
 //! which the layer's tar can be rebuilt for them.
@@ -183,8 +181,7 @@ impl ImageStore {
                     index.share(&manifest_digest, &references);
                 }
             })?;
-            // `image` answers from a cache, which still has the old references. `index` notices
-            // that the index file has changed, and clears that cache.
+            // Reload the index, which clears the old references from the cache that `image` uses.
             store.index()?;
             store.image(&manifest_digest)
         })

@@ -11,13 +11,13 @@ const IMPORTED_FILE: &str = "imported.json";
 /// The version of the import logic. Increment it when an import starts to record more data. Every
 /// archive is then imported again.
 const IMPORT_VERSION: u32 = 2;
-/// The suffix of an [`Archive::mark`] if sharing was on during the import. That setting prepares
-/// imported images for being sent to other nodes.
+/// Marks an import that was made with *sharing* on, the setting that prepares images for being sent
+/// to other nodes.
 const SHARED_SUFFIX: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
 struct Imported {
-    /// The [`Archive::mark`] of the last import.
+    /// The archive's fingerprint at its last import. [`Archive::mark`] has the format.
     mark: String,
     /// The IDs of the archive's images.
     images: Vec<String>,

@@ -131,8 +131,8 @@ fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutErro
     let index: Document = parse(blobs, "index.json", digest)?;
     let mut images = Vec::new();
     let mut seen_names = BTreeSet::new();
-    // Try the entries that may suit this machine first, the best one leading. Then try all named
-    // entries, whatever their platform. The loop skips those whose name it has already seen.
+    // List the entries for this machine's platform, the best first. Then add all named entries, so
+    // that a name which exists only for another platform is tried too.
     let mut entries = platform::candidates(&index.manifests);
     entries.extend(
         index

@@ -3,8 +3,7 @@
 //! progress.
 //!
 //! To *stage* a layer is to unpack it under a temporary name, until its whole image is added to the
-//! store. `diff_id` is the digest of a layer's uncompressed tar. A `Lease` protects the files that
-//! a pull has *pinned* from garbage collection.
+//! store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -59,6 +58,7 @@ pub(super) struct LayerSources<'a> {
     pub peers: Option<&'a dyn Peers>,
     /// The repository's original name, even if a mirror serves it.
     pub name: String,
+    /// Protects the files that this pull pins from garbage collection.
     pub lease: &'a Lease,
 }
 
@@ -92,12 +92,8 @@ impl LayerSources<'_> {
         Ok(origins)
     }
 
-    /// Stages the layer `diff_id`, and returns where it came from, or `None` if the store has it.
-    ///
-    /// 1. `lock_download` opens and locks the layer's download file, `partial`. That file may hold
-    ///    the bytes of an interrupted download from the registry.
-    /// 2. The peers are tried. They do not use `partial`, and a layer from them is staged at once.
-    /// 3. Otherwise `download` fills `partial` from the registry, and the layer is unpacked.
+    /// Downloads and stages a layer, and returns where it came from, or `None` if the store has it.
+    /// `diff_id` is the digest of the layer's uncompressed tar.
     async fn download_layer(
         &self,
         blob: Descriptor,
@@ -116,9 +112,11 @@ impl LayerSources<'_> {
             .into());
         }
         let path = ingest::path(store.blobs.download_directory(), &self.name, &blob.digest);
+        // The download file, `partial`, may hold the bytes of an interrupted registry download.
         let Some(partial) = self.lock_download(&path, &blob, &diff_id).await? else {
             return Ok(None);
         };
+        // Try the peers first. A layer from a peer is staged directly, without the download file.
         if let Some(inventories) = inventories {
             let sender = inventories
                 .download_layer(&blob, &diff_id, self.lease)

@@ -2,9 +2,7 @@
 //! only after it has matched its *diff ID*, the digest of its uncompressed tar.
 //!
 //! Each candidate peer is first queried for its *inventory*: which of the image's layers it can
-//! send. Requests name each layer by a *ticket*: a hash of this node's name and the diff ID, which
-//! proves that the node knows the diff ID, but does not reveal the diff ID. A peer that fails is
-//! not used again during the pull.
+//! send. A peer that fails is not used again during the pull.
 
 #[cfg(test)]
 mod tests;
@@ -71,8 +69,7 @@ pub(super) struct Swarm<'a> {
     pub repository: String,
     limits: PeerLimits,
     pub candidates: Vec<Peer>,
-    /// The latest fault of each peer, by name. A peer without a fault may have a harmless error
-    /// instead, such as being busy.
+    /// The latest error of each peer, by name. A harmless error never replaces a serious one.
     failures: Mutex<BTreeMap<String, PeerError>>,
 }
 
@@ -106,7 +103,8 @@ impl<'a> Swarm<'a> {
         }
     }
 
-    /// `layers` has the descriptor and the diff ID of each of the image's layers.
+    /// `layers` has the descriptor and the diff ID of each of the image's layers. Requests name a
+    /// layer by a *ticket*, a hash that proves knowledge of the diff ID without revealing it.
     pub fn inventories(&self, layers: &[(Descriptor, String)]) -> Inventories<'_> {
         let own = self.peers.own_name();
         Inventories {

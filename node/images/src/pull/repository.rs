@@ -83,10 +83,10 @@ impl Repository {
         !self.has_sent_login() && !self.has_client_certificate
     }
 
-    /// Requests a manifest's digest with HEAD. Returns `None` if the caller must use GET instead.
-    /// That is the case after most errors, because not all registries support HEAD and a response
-    /// to HEAD cannot carry an error message. It is also the case after a success without a digest,
-    /// which may be a sign-in page.
+    /// Requests a manifest's digest with HEAD. Returns `None` if the caller must use GET instead:
+    ///
+    /// - After most errors, because HEAD may be unsupported, and its response has no error message.
+    /// - After a success without a digest, which may be a sign-in page.
     pub async fn head(&self, reference: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url_of("manifests", reference);
         let response = self

@@ -1,10 +1,9 @@
 //! Pulls an image from other nodes (*peers*) alone, after every registry endpoint has failed. A
 //! peer *shares* only the images that it pulled without credentials.
 //!
-//! If the pod or a registry has given a digest, everything is verified against it. A tag without a
-//! digest is looked up only on *trusted* peers, which are the nodes with the `image-source` label.
-//! All of them that have the tag must agree on its image. Such a tag never replaces a tag that this
-//! node already has, and is not offered to other nodes.
+//! If the image's digest is known, all data is verified against it. A bare tag cannot be verified,
+//! so only trusted peers may resolve it: the nodes with the `image-source` label. Those that have
+//! the tag must agree on its image.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -94,6 +93,7 @@ pub(super) async fn pull(
         // A tag that a peer resolved must not replace a tag that this node already has.
         moves_existing_tags: resolved_by.is_none(),
         is_shared: true,
+        // A tag that a peer resolved is not offered to other nodes.
         is_peer_tag: resolved_by.is_some(),
     };
     let image = store.commit(manifest, entry, lease).await?;
@@ -148,9 +148,8 @@ impl Swarm<'_> {
         let store = self.store.clone();
         let tag = name.to_string();
         let request = PeerRequest::Resolve { tag: tag.clone() };
-        // If this node already has the tag, then the pull was started only because the image is
-        // private and this pod may not use it. The error must not reveal that the image is on this
-        // node, so return the usual error for a missing image.
+        // A pull of a tag that this node already has means that the image is private and the pod
+        // may not use it. Report it as missing, so as not to reveal that it is on this node.
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(NOT_SHARED_MESSAGE));
         }

@@ -360,7 +360,8 @@ async fn a_private_image_needs_a_login_that_could_pull_it() {
 #[tokio::test]
 async fn corrupt_or_missing_content_fails_the_pull() {
     let (content, digest) = content();
-    // The registry corrupts each response that starts with `corrupted_prefix`.
+    // The registry corrupts each response that starts with `corrupted_prefix`: in the first three
+    // rows, that is the layer, the configuration and the manifest.
     for (corrupted_prefix, reference, expected_error) in [
         ("file", APP, "digest"),
         ("{\"architecture", APP, "digest"),

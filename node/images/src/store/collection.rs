@@ -1,10 +1,10 @@
 //! Garbage collection of the image store: deletes unreferenced layers and blobs, and the leftovers
 //! of pulls and imports.
 //!
-//! The collector never deletes a layer that a container uses, even if the layer's image is gone.
-//! A running pull locks (*pins*) each file that it needs, and its *lease* holds these locks. The
-//! collector skips pinned files, and does nothing during an import. The node agent decides which
-//! image references to remove from the store's *index*, which maps references to manifests.
+//! The collector never deletes a layer that a container uses, even if the layer's image is gone. It
+//! skips the files that a running pull has locked (*pinned*), and does nothing during an import. An
+//! image is *referenced* while the store's index has a name for it. The node agent decides which
+//! names to remove.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -57,9 +57,6 @@ impl ImageStore {
     }
 
     /// Returns the bytes freed, or `None` if the store is busy.
-    ///
-    /// The steps are to list the files that no lease has pinned, to mark those that the index
-    /// refers to, and to delete the rest.
     fn collect(&self, scope: Scope<'_>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
         // Skip this collection if anything else, such as an import, holds the store's lock.
@@ -69,10 +66,9 @@ impl ImageStore {
             return Ok(None);
         };
 
-        // 1. List the unpinned files. A pull first adds its image to the index, and then unpins its
-        // files. If the index were read before the pins, a pull could finish in between, and its
-        // files would look neither referenced nor pinned. So the index is read only in step 2.
-        // The collector's own `lease` pins nothing, and serves only to query the pins of others.
+        // 1. List the unpinned files. This must precede reading the index. Otherwise a pull could
+        // finish in between, and its files would look neither referenced nor pinned.
+        // A lease holds the pins of one pull. This lease serves only to query the pins of others.
         let lease = store.lease()?;
         let unleased = |directory: &Path| -> Vec<DirEntry> {
             entries(directory)

@@ -6,10 +6,9 @@
 //!
 //! - `block_gc` protects the whole store, with a shared `flock`. A collection runs only while it
 //!   holds that `flock` exclusively. Imports and short local steps use this.
-//! - `pin` protects one file, with a read lock on one byte. The digest in the file's name gives the
-//!   byte's offset: `layers/3fa9...` is byte 0x3fa9... (15 hex digits). A collection skips the
-//!   files for which `is_pinned_by_others` finds such a lock. A pull uses pins, because it may wait
-//!   for its registry indefinitely and so must not block all collection.
+//! - `pin` protects one file, with a read lock on one byte, whose offset is the start of the file's
+//!   digest. A collection skips pinned files. A pull uses pins, because it may wait for its
+//!   registry indefinitely and so must not block all collection.
 
 use std::fs::File;
 use std::io;
@@ -110,7 +109,8 @@ impl Lease {
     }
 }
 
-/// The lock on the byte that stands for `path`, or `None` if its name does not end with a digest.
+/// The lock on the byte that stands for `path`: for `layers/3fa9...`, byte 0x3fa9... (15 hex
+/// digits). Returns `None` if the file's name does not end with a digest.
 fn lock_for(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
     let name = path.file_name()?.to_str()?.trim_end_matches(".json");
     let digest = name

@@ -2,9 +2,9 @@
 //! entry for, such as `tmp/` in a layer that lists only `tmp/file`.
 //!
 //! containerd copies the mode, owner and extended attributes of such a directory from the lower
-//! layers (`mkparent`). In Caravel, images with different lower layers share one unpacked layer, so
-//! that layer cannot hold the inherited attributes. Instead, an image that needs them gets an extra
-//! top layer, which contains only these directories:
+//! layers (`mkparent`). Caravel cannot do that, because it unpacks a layer only once for all
+//! images, whose lower layers may differ. Instead, an image gets an extra top layer that contains
+//! only the directories to correct:
 //!
 //! ```text
 //! extra layer   tmp/ (1777)             restores the mode
@@ -86,7 +86,7 @@ impl Attributes {
 /// it. `layers` are listed lowest first, and a layer's *level* is its index. An error from
 /// `check_cancelled` cancels the work.
 ///
-/// A directory of any layer is added if its attributes differ from the [`intended`] ones. It is
+/// A directory is added if its attributes differ from those that containerd would give it. It is
 /// also added if a container would see a *whiteout* in it, which is overlayfs's marker for a
 /// deleted file (see [`would_list_whiteouts`]).
 pub(crate) fn restore(

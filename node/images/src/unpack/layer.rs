@@ -168,9 +168,9 @@ impl Unpacker<'_> {
         let existing = file_type(at, name);
         let is_merged = header.kind == Kind::Directory && existing == Some(FileType::Directory);
         if is_merged {
-            // The directory may have been created earlier, as the parent of another entry. It was
-            // then marked as *implied*, to inherit its metadata from the lower layers. Now that it
-            // has its own entry, change the mark, so that it keeps this mode and owner.
+            // A directory that was created only as another entry's parent is marked to inherit its
+            // metadata from the lower layers. This entry sets its mode and owner, so the new mark
+            // makes it inherit only the extended attributes.
             let was_implied = fs::fremovexattr(root::open_child(at, name)?, IMPLIED_XATTR).is_ok();
             if was_implied {
                 set_marker_xattr(at, name, LISTED_LATE_XATTR)?;
@@ -215,8 +215,8 @@ impl Unpacker<'_> {
         if file_type(at, name).is_some() {
             caravel_tree::remove_at(at, name)?;
         }
-        // The target may be outside the layer if it starts with `..` or passes through a symlink.
-        // Resolving has confined such a target to the layer, where it usually does not exist.
+        // A target that starts with `..` or passes through a symlink may be outside the layer.
+        // `resolve` keeps it inside, where it usually does not exist. Such a link is skipped.
         let points_outside = link_target.starts_with("..") || target != clean(link_target);
         match fs::linkat(self.root.fd(), &target, at, name, AtFlags::empty()) {
             Ok(()) => Ok(true),

@@ -80,6 +80,7 @@ fn every_dialect_is_read() {
             vec![entry("a", b'5', b"", &[(124, b"00000010000")]), file()],
             r#"Directory a 0 0 "", File a 0 2 "xy""#,
         ),
+        // The ustar format has a name prefix.
         (
             vec![entry("a", b'0', b"", &[ustar, (345, b"b")])],
             r#"File b/a 0 0 """#,
@@ -89,6 +90,7 @@ fn every_dialect_is_read() {
             vec![entry("a", b'0', b"", &[gnu, (345, b"old-go")])],
             r#"File old-go/a 0 0 """#,
         ),
+        // A real access time is not a prefix.
         (
             vec![entry("a", b'0', b"", &[gnu, (345, b"00000000123")])],
             r#"File a 0 0 """#,
@@ -102,6 +104,7 @@ fn every_dialect_is_read() {
             vec![entry("a", b'0', b"", &[(108, b"  17 \0")])],
             r#"File a 15 0 """#,
         ),
+        // A long name replaces the next entry's name, and a global pax header is ignored.
         (
             vec![entry("long", b'L', b"b\0", &[]), file()],
             r#"File b 0 2 "xy""#,
@@ -110,6 +113,7 @@ fn every_dialect_is_read() {
             vec![entry("global", b'g', b"anything", &[]), file()],
             r#"File a 0 2 "xy""#,
         ),
+        // A local pax header overrides the next entry's fields.
         (
             vec![pax(&["path=b\nc", "uid=5", "size=1", "gid="]), file()],
             "File b\nc 5 1 \"x\"",

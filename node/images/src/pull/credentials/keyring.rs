@@ -84,11 +84,11 @@ impl Credential {
         Login::decode(auth).map(|login| Self::from_cri_request(&login.username, &login.password))
     }
 
-    /// Returns this credential's *proofs*: strings that identify it without revealing the password.
-    /// A pull records the proofs with the image. A later pod may use the image if one of the pod's
-    /// credentials has a recorded proof: the same Secret (even if rotated), the same
-    /// ServiceAccount, or the same login. The node's credentials have no proofs, so all pods may
-    /// use the images that are pulled with those credentials.
+    /// Returns strings that identify this credential without revealing the password. A pull records
+    /// them with the image. A later pod may use the image if it has one of the same strings: that
+    /// is, the same Secret (even if rotated), ServiceAccount or login.
+    ///
+    /// The node's credentials return none, so every pod may use the images that they pull.
     pub(crate) fn proofs(&self) -> Vec<String> {
         let login = || {
             let Login { username, password } = &self.login;

@@ -2,8 +2,8 @@
 //! tests simulate with an image store in this process. The node that pulls is named `me`.
 //!
 //! A node *shares* an image with its peers if it got the image without credentials while sharing
-//! was on. A node requests a layer with a *ticket*: a hash of its own name and the layer's diff ID
-//! (the digest of the uncompressed tar). The diff ID thus acts as the layer's password.
+//! was on. A layer's diff ID (the digest of its uncompressed tar) acts as its password: a node
+//! requests the layer with a *ticket*, which is a hash of the node's name and the diff ID.
 
 mod faults;
 
@@ -308,8 +308,7 @@ async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
         good.pull(APP, &only_evil).await.is_err(),
         "a tag was replaced"
     );
-    // With `PeerUse::Layers`, as for `imagePullPolicy: Always`, only the registry may resolve a
-    // tag.
+    // With `PeerUse::Layers`, as for `imagePullPolicy: Always`, only the registry resolves tags.
     let node = Node::new(None);
     let pulled = node
         .store
@@ -370,8 +369,7 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
     })
     .await;
     let by_digest = format!("{REPOSITORY}@{}", index["digest"].as_str().unwrap());
-    // Columns: the reachable registry, the image's name, the peers, and the expected source of the
-    // layer.
+    // Columns: the reachable registry, the image's name, the peers, and the layer's source.
     for (registry, name, nodes, origins) in [
         (
             Some(&registry),
@@ -379,6 +377,7 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
             &[(&source, HONEST)][..],
             from_peer("0"),
         ),
+        // The registry is the fallback for a peer that sends a bad layer, or has another image.
         (
             Some(&registry),
             APP,
@@ -397,6 +396,7 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
             &[(&evil, HONEST), (&source, HONEST)],
             from_peer("1"),
         ),
+        // A pull by digest needs no registry.
         (
             None,
             &by_digest,

@@ -43,24 +43,27 @@ fn describe_endpoints(file: &str, registry: &str, disable_default: bool) -> Stri
 #[test]
 fn endpoints_in_order() {
     let wildcards = "mirrors:\n  '*':\n    endpoint: [https://m:5000]\nconfigs:\n  docker.io:\n  '*':\n    tls:\n      insecure_skip_verify: true";
-    // Each row has the file, the image's registry, and the endpoints. `dTpw` is the base64 of
-    // `u:p`.
+    // Each row has the file, the image's registry, and the endpoints. `dTpw` is `u:p` in base64.
     #[rustfmt::skip]
     let table = [
         ("", "quay.io", "https://quay.io/v2"),
         ("", "docker.io", "https://registry-1.docker.io/v2"),
         // A loopback registry without TLS settings is tried with both schemes.
         ("", "localhost:5000", "http://localhost:5000/v2 insecure, https://localhost:5000/v2 insecure"),
+        // Without a port, HTTPS is tried first.
         ("", "[::1]", "https://[::1]/v2 insecure, http://[::1]/v2 insecure"),
         ("configs: {'localhost:5000': {tls: {ca_file: ca}}}", "localhost:5000", "https://localhost:5000/v2 ca"),
         ("mirrors: {a.io: {endpoint: [http://m/v2, 'n:5000', '127.0.0.1:5000']}}", "a.io", "http://m/v2 ns, https://n:5000/v2 ns, http://127.0.0.1:5000/v2 ns, https://127.0.0.1:5000/v2 ns, https://a.io/v2"),
+        // A registry that is listed as its own mirror is not added again.
         ("mirrors: {a.io: {endpoint: [http://a.io]}}", "a.io", "http://a.io/v2"),
         ("mirrors: {a.io: {endpoint: [https://m/v2/proxy/]}}", "a.io", "https://m/v2/proxy ns, https://a.io/v2"),
         // A path without `/v2` is tried with and without it.
         ("mirrors: {a.io: {endpoint: [https://m/proxy]}}", "a.io", "https://m/proxy/v2 ns, https://m/proxy ns, https://a.io/v2"),
+        // A registry that mirrors itself with a rewrite is also tried without that rewrite.
         ("mirrors: {a.io: {endpoint: ['https://a.io:443'], rewrite: {'^team/(.*)': new/$1}}}", "a.io", "https://a.io:443/v2/new/app, https://a.io/v2"),
         ("mirrors: {a.io: null}", "a.io", "https://a.io/v2"),
         (wildcards, "a.io", "https://m:5000/v2 ns insecure, https://a.io/v2 insecure"),
+        // The empty entry for `docker.io` exempts it from the settings for `*`.
         (wildcards, "docker.io", "https://m:5000/v2 ns insecure, https://registry-1.docker.io/v2"),
         ("configs: {a.io: {auth: {username: u, password: 012345}}}", "a.io", "https://a.io/v2 u:012345"),
         ("configs: {a.io: {auth: {auth: dTpw}}}", "a.io", "https://a.io/v2 u:p"),
@@ -69,8 +72,10 @@ fn endpoints_in_order() {
         ("auths: {a.io: {username: u, password: p}}", "a.io", "https://a.io/v2 u:p"),
         ("configs: {a.io: {tls: {ca_file: ca, cert_file: cert, key_file: key}}}", "a.io", "https://a.io/v2 ca cert key"),
         ("configs:\n a.io:\n  tls:\n   cert_file: # none\n   ca_file: ''", "a.io", "https://a.io/v2"),
+        // Docker Hub's host names are interchangeable.
         ("configs: {docker.io: {auth: {auth: dTpw}}}", "docker.io", "https://registry-1.docker.io/v2 u:p"),
         ("mirrors: {docker.io: {endpoint: [https://index.docker.io/v2]}}\nconfigs: {'https://index.docker.io/v2': {auth: {auth: dTpw}}}", "docker.io", "https://index.docker.io/v2 u:p"),
+        // A mirror does not get the registry's credentials.
         ("mirrors: {a.io: {endpoint: [m]}}\nconfigs: {a.io: {auth: {auth: dTpw}}}", "a.io", "https://m/v2 ns, https://a.io/v2 u:p"),
     ];
     let disable_default = false;
