@@ -3,10 +3,9 @@
 //! NetworkPolicies close to a tenant's pods. A tenant must not be able to bypass the policies
 //! through the proxy.
 //!
-//! Policies select pods, but such a request belongs to no particular pod. So the request is blocked
-//! by any egress policy in the Ingress's namespace, and by any ingress policy in the destination's
-//! namespace. To allow the request, one of the blocking policies in each namespace must list the
-//! URL's host in an annotation.
+//! Policies select pods, but such a request belongs to no pod. So any egress policy in the
+//! Ingress's namespace blocks it, and so does any ingress policy in the destination's namespace. A
+//! namespace lifts its block by listing the URL's host in an annotation on one of those policies.
 //!
 //! For a Service, the caller needs only `permit`. For a host outside the cluster, it calls
 //! `permit`, then `resolve`, and then `permit_addresses`, because an outside address can still
@@ -316,7 +315,7 @@ fn is_remote_or_web_port(address: SocketAddr) -> bool {
         "[::]:0"
     };
     // Connecting a UDP socket makes the kernel pick a source address. For a local destination, that
-    // is normally the destination itself.
+    // is the destination itself, unless it is a secondary IPv4 address (see `may_be_source`).
     let source = UdpSocket::bind(any)
         .and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| {
@@ -327,10 +326,8 @@ fn is_remote_or_web_port(address: SocketAddr) -> bool {
 
 /// Whether this machine can send from an IPv4 address, which means that the address is its own.
 ///
-/// The caller first checks whether the kernel picks the destination itself as the source address.
-/// That check misses a secondary address, for which the kernel picks the primary address. So this
-/// function binds a socket to the address. It also connects the socket, because with
-/// `ip_nonlocal_bind` any address can be bound.
+/// Binding a socket to the address is not enough, because with `ip_nonlocal_bind` any address can
+/// be bound. So the socket is also connected.
 fn may_be_source(address: SocketAddr) -> bool {
     let result = UdpSocket::bind((address.ip(), 0)).and_then(|socket| socket.connect(address));
     !matches!(

@@ -88,10 +88,8 @@ impl Call<'_> {
             .map_err(ErrorPage::unavailable)?;
         let (pods, hides_proxy_identity) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // NetworkPolicies admit the proxy's packets, which they recognize by a mark. An outside
-            // address can still lead to a pod, for example through another node's `hostPort`.
-            // Connect without the mark, so that `auth-url` cannot be used to bypass that pod's
-            // policies.
+            // `auth-url` must not bypass NetworkPolicies, which admit packets that carry the
+            // proxy's mark. An outside address may be a pod's `hostPort`, so connect without it.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
         if pods.addresses.is_empty() {

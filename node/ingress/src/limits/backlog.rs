@@ -1,12 +1,11 @@
-//! Accounts for a body's *backlog*: its data that is buffered in the proxy.
+//! Counts the buffered data of an HTTP body, its *backlog*, against a client's memory limit.
 //!
-//! The proxy's memory is divided among its clients. An [`Account`] tracks how much one connection
-//! uses. A [`Charge`] is an amount in that account, which is released when the `Charge` is dropped.
+//! An [`Account`] tracks a connection's memory. A [`Charge`] is a number of bytes in an account,
+//! and dropping the `Charge` releases them.
 //!
-//! The HTTP libraries do not report how much they buffer, so the most that they could buffer is
-//! charged. Data piles up only while an earlier frame has not been written. All unwritten frames of
-//! a body therefore share one charge, which is released when the last of them is written. An idle
-//! stream costs nothing.
+//! The HTTP libraries do not report how much they buffer, so a body is charged the most that they
+//! could buffer. The charge lasts only while a frame of the body waits to be written, because only
+//! then can data pile up. All waiting frames share that one charge. An idle stream costs nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -18,9 +17,9 @@ use crate::limits::shares::{
 };
 
 pub(crate) struct Backlog {
-    /// The account that is charged.
+    /// The account that is charged. A request and its response use the same one.
     client: Arc<Account>,
-    /// The account of the connection on which the body arrives.
+    /// The account of the connection on which the body arrives: a pod's, for a response.
     source: Arc<Account>,
     /// The most bytes that can be buffered for one body.
     capacity: usize,
@@ -42,8 +41,7 @@ impl<T> AsRef<[u8]> for Charged<T> {
 impl Backlog {
     /// `version` is the HTTP version of the `source` connection.
     pub fn new(client: &Arc<Account>, source: &Arc<Account>, version: Version) -> Self {
-        // The source's read buffers fill up, and with HTTP/2 so does the stream's flow control
-        // window.
+        // At worst, the source's read buffers are full, and so is an HTTP/2 stream's window.
         let capacity = if version == Version::HTTP_2 {
             STREAM_WINDOW + MAX_BUFFER_BYTES
         } else {
@@ -58,7 +56,7 @@ impl Backlog {
         }
     }
 
-    /// Charges for a body that may arrive before anything reads it.
+    /// Charges for a body until [`Self::release`], because it may arrive before anything reads it.
     pub fn hold(&mut self, length: Option<u64>) -> Result<(), Full> {
         if length != Some(0) {
             self.unread = Some(self.charge(length)?);

@@ -334,8 +334,8 @@ impl Buffers {
         let permanent = read_buffer.saturating_sub(INITIAL_BUFFER_BYTES)
             + self.largest_head.saturating_sub(INITIAL_BUFFER_BYTES);
         if self.is_blocked {
-            // The peer does not read, so add a full write buffer and the HTTP/2 heads that may be
-            // queued. The queue holds at most all heads sent, and at most one head per stream.
+            // The peer does not read, so add a full write buffer, and the HTTP/2 heads that may be
+            // queued: all heads sent, but no more than one per stream.
             permanent
                 + MAX_BUFFER_BYTES
                 + self.http2_head_bytes.min(MAX_STREAMS * self.largest_head)
@@ -383,8 +383,7 @@ pub(crate) fn size_of_headers(headers: &HeaderMap) -> usize {
 mod tests {
     use super::*;
 
-    /// Reserves and `charge_spare`, which pays for wide HTTP/2 windows, use at most half of the
-    /// pool.
+    /// Wide HTTP/2 windows are paid for with `charge_spare`.
     #[test]
     fn connection_reserves_and_large_http2_windows_use_at_most_half_of_the_memory_pool() {
         let clients = ClientLimits::new(100, 10 * MAX_RESERVE_BYTES);

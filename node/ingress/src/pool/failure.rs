@@ -49,8 +49,8 @@ impl Failure {
         matches!(self, Self::Http { error, .. } if error.is_parse())
     }
 
-    /// Returns how long other requests should avoid the pod. It is `None` for failures that a
-    /// request or a route's settings can cause.
+    /// Returns how long other requests should avoid the pod. Only a failure to connect counts,
+    /// because the fault may otherwise be the request's or the route's.
     pub(super) fn avoid_for(&self) -> Option<Duration> {
         match self {
             // A pod that refuses connections is avoided for only a second. Trying it again is

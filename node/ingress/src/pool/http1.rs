@@ -232,10 +232,8 @@ impl Connection {
 
     /// Polls a response or its next frame with `poll`, and also the connection that produces it.
     ///
-    /// The connection reads data, and then wakes the future that `poll` polls. Both run in this
-    /// task, so rescheduling the task for that wake-up would be wasteful. Both are therefore polled
-    /// with `tracking_waker`, and the loop repeats while `take_wake` reports a wake-up. If there
-    /// was none, `take_wake` registers `task` for the next one.
+    /// The connection and the response wake each other, but both run in this task. To avoid
+    /// rescheduling the task, `tracking_waker` catches those wake-ups, and the loop polls again.
     fn drive<T>(
         &mut self,
         task: &Context<'_>,
@@ -243,6 +241,7 @@ impl Connection {
     ) -> Poll<T> {
         for _ in 0..MAX_POLLS {
             let result = poll(&mut self.tracking_waker.context());
+            // If there was no wake-up, `take_wake` registers `task` for the next one.
             if result.is_ready() || !self.tracking_waker.take_wake(task.waker()) {
                 return result;
             }
@@ -284,9 +283,8 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // Only an open connection whose response was read to its end can take another request.
-        // Keep the connection only while plenty of memory is free, so that idle connections never
-        // take memory that active connections need.
+        // Reuse a connection only if it is open and its response was read to the end. `has_spare`
+        // requires plenty of free memory, so that idle connections never crowd out active ones.
         if let Some(mut connection) = self.connection.take()
             && connection.io.is_some()
             && (connection.sender.is_ready() || connection.becomes_ready())

@@ -46,8 +46,9 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends the request, and returns the response or opens a tunnel. `admission` holds the memory
-    /// and the rate limit slot that were reserved for the request.
+    /// Sends the request, and returns the response or opens a tunnel. `admission` holds the
+    /// request's rate limit slot and reserved memory, and the `account` that is charged for the
+    /// memory.
     pub async fn send(
         self,
         admission: Admission,
@@ -73,8 +74,7 @@ impl Call<'_> {
             connection.shared.hold_queue.loads.open(&upstream.load),
             self.tally.begin(),
         );
-        // A request must wait while its Service is scaled to zero, or the first pod does not listen
-        // yet. For an ExternalName Service (`external`), it waits for the name to be resolved.
+        // Wait for a Service that is scaling up from zero, or resolve an ExternalName Service.
         let awaited_addresses = if upstream.must_wait_for_pod() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {
@@ -138,7 +138,7 @@ impl Call<'_> {
 
         // 4. Return the response.
         progress.lock().note_response();
-        // Each connection, to a client or to a pod, has an *account* of the memory that it uses.
+        // The pod's connection has a memory account of its own.
         let (pod, backend_account) = (response.body().pod, response.body().account.clone());
         // With cookie affinity, set the cookie unless the preferred pod has served the request.
         if upstream.external.is_none()

@@ -64,9 +64,7 @@ pub(crate) struct Limits {
     pub is_request: bool,
 }
 
-/// A body that enforces its [`Limits`]. `poll_frame` records the progress around each call of
-/// `poll_next`, which counts and charges one frame. While no frame is ready, `poll_idle` runs the
-/// idle timer.
+/// A body that enforces its [`Limits`].
 struct Limited<B, T> {
     inner: B,
     limits: Limits,
@@ -178,9 +176,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             ready!(timer.as_mut().poll(context));
             let progress = *limits.progress.lock();
             let mut deadline = since.max(progress.last_frame) + limits.timeout;
-            // Once the response has begun, the request's body gets extra time, for two reasons. If
-            // the backend is silent, the response's body should time out first. And a client may
-            // leave the response unread for `STALL_GRACE_PERIOD` beyond the timeout.
+            // Once the response has begun, the request's body gets extra time. The client may leave
+            // the response unread for that long. And if the backend is silent, the response's body
+            // should time out first.
             if limits.is_request && progress.has_response {
                 deadline += STALL_GRACE_PERIOD;
             }
@@ -192,11 +190,12 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
         }
     }
 
+    /// Returns the next frame, once it has passed the size limit and the client's memory limit.
     fn poll_next(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, BoxError>> {
-        // Release the memory that was charged for the body until its first read.
+        // The client was charged for this body in advance. From now on, each frame is charged.
         self.limits.backlog.release();
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
             return self

@@ -15,9 +15,9 @@ use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size
 use crate::proxy::body::{AbortReason, Body};
 use crate::proxy::page::{self, ErrorPage, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL};
 
-/// The memory charged for a request, in addition to its head. A request may need a connection to a
-/// pod, which counts against the limit of the namespace. The client is charged that cost too
-/// (`BACKEND_COST`), so that it reaches its own limit before it exhausts the namespace's.
+/// The memory charged for a request, in addition to its head. `BACKEND_COST` is the cost of a
+/// connection to a pod, which counts against the namespace's limit. The client pays it too, so that
+/// one client reaches its own limit before it exhausts the namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 /// The status is 503, as in ingress-nginx.
 const RATE_EXCEEDED: ErrorPage =
@@ -25,9 +25,8 @@ const RATE_EXCEEDED: ErrorPage =
 
 /// The memory and the rate limit slot that [`reserve`] has obtained for a request.
 pub(super) struct Admission {
-    /// The account to which the request's memory is charged. It is the client's account, unless the
-    /// request comes from a trusted proxy. Such a proxy's address stands for many clients, so the
-    /// route's namespace is charged instead.
+    /// The account that is charged for the request's memory: the client's, or the namespace's if
+    /// the request comes from a trusted proxy, whose address stands for many clients.
     pub account: Arc<Account>,
     /// The charge for the request body's buffered data.
     pub backlog: Backlog,
@@ -35,8 +34,8 @@ pub(super) struct Admission {
     pub reservations: (Charge, Option<Open>),
 }
 
-/// Returns the proxy's own response as the error, if the request is redirected to HTTPS, is
-/// refused, or is a CORS preflight.
+/// Decides whether the request may go on. `Err` is the response that the proxy sends instead: a
+/// redirect to HTTPS, a refusal, or the response to a CORS preflight.
 pub(super) fn admit(context: &RequestContext<'_>, head: &Parts) -> Result<(), LocalResponse> {
     let route = context.route;
     if route.requires_https {
@@ -66,8 +65,7 @@ pub(super) fn reserve(
 ) -> Result<Admission, ErrorPage> {
     let rate_limit_slot = limit_rate(context)?;
     let connection_account = &context.connection.account;
-    // A request that a trusted proxy has forwarded is charged to the namespace, and any other to
-    // its client. The error page says which of the two limits was reached.
+    // Choose the account to charge, and the error page to send if that account is full.
     let (account, over_limit_page) = if context.client.is_forwarded {
         (
             connection_account

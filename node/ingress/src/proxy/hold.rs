@@ -52,8 +52,8 @@ impl Refusal {
 
 pub(crate) struct Queue {
     pub loads: Arc<Loads>,
-    /// One permit for each held request. When no permit is left, the namespace that holds the most
-    /// gets no more. A request for another namespace revokes one of its permits.
+    /// One permit for each held request, shared fairly between namespaces. If the pool is full, a
+    /// new request revokes a permit of the namespace that has the most, unless that is its own.
     held: Pool<String>,
 }
 

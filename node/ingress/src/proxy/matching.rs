@@ -74,7 +74,7 @@ pub(super) fn find<'a>(
     // listener's check of client certificates by sending another listener's SNI.
     let fits_listener = match &connection.handshake {
         None => listener.mode == Mode::Http,
-        // The host has moved to the Gateway since the handshake.
+        // The handshake was for an Ingress, but the host has since moved to the Gateway.
         Some(Handshake::Ingress) => {
             listener.mode == Mode::Https && frontend.port.client_ca.is_none()
         }

@@ -46,26 +46,26 @@ impl Upgrade {
         headers.insert(header::UPGRADE, self.protocols.clone());
     }
 
-    /// Starts the tunnel in a new task, which keeps the value `guard` alive until the tunnel closes.
-    /// `backend` is the memory account of the connection to the pod. The tunnel closes if either
+    /// Starts the tunnel in a new task, which keeps `guard` alive until the tunnel closes. An
+    /// [`Account`] tracks a connection's memory. The tunnel closes if the client's or the pod's
     /// connection is evicted to free memory.
     pub fn open(
         self,
         connection: Arc<Connection>,
         pod: OnUpgrade,
-        backend: Arc<Account>,
+        pod_account: Arc<Account>,
         guard: impl Send + 'static,
     ) {
         spawn::serving(connection.account.clone(), async move {
             // A tunnel's buffers have a fixed size, so the accounts stop counting received bytes.
             connection.account.note_upgraded();
-            backend.note_upgraded();
+            pod_account.note_upgraded();
             // The pod may stop reading for any length of time.
-            backend.stall_limit.extend_for(Duration::MAX);
+            pod_account.stall_limit.extend_for(Duration::MAX);
             if let Ok((client, pod)) = tokio::try_join!(self.client, pod) {
                 let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
                 let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);
-                backend.close_token.run_until_cancelled(copy).await;
+                pod_account.close_token.run_until_cancelled(copy).await;
             }
             drop((connection, guard));
         });

@@ -23,8 +23,8 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
     if owner_of_node_port.is_some() || !shared.is_in_use() {
         return owner_of_node_port;
     }
-    // If a Gateway shares `port`, its frontend is stored under its node port. If the Gateway's
-    // config was refused, there is a `node_port` but no `gateway`.
+    // Find the Gateway that shares `port`. Frontends are stored by node port. A Gateway whose
+    // config was refused has a node port, but no frontend.
     let node_port = shared.node_port(port);
     let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
     match shared.owner(ingresses, host) {
@@ -33,9 +33,9 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
         Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
         Owner::Gateway(_) if gateway.is_some() => gateway,
         Owner::Gateway(claim) => {
-            // The host belongs to a Gateway, but no frontend serves this port, so the request is
-            // normally refused. If no Gateway shares the port, the Ingresses may serve the host in
-            // two cases: the claim names no host, or they are in the claim's namespace.
+            // The host's Gateway has no frontend on this port, so the request is refused. The
+            // exception is a port that no Gateway shares. There, the Ingresses may serve the host
+            // if they are in the claim's namespace, or if the claim is to any host.
             let is_same_namespace = ingresses.namespace_of(host) == Some(&claim.source.namespace);
             let is_left_to_ingresses =
                 node_port.is_none() && (claim.is_hostless || is_same_namespace);
@@ -89,9 +89,9 @@ mod tests {
 
     /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
     ///
-    /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
-    /// `*.idle.test`. That last claim is marked as one that must not reserve its whole domain, so
-    /// it loses to every Ingress that names a matching host.
+    /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, `*.idle.test`, and any
+    /// host. `*.idle.test` is marked as *yielding*: it loses to every Ingress that names a matching
+    /// host.
     ///
     /// `rank` says when the Ingress claimed `host`.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
@@ -149,15 +149,17 @@ mod tests {
             ("other", "a.b.wild.test", LATER, "a.b.wild.test", "closed gateway gateway"),
             ("other", "a.idle.test", LATER, "a.idle.test", "ingress ingress gateway"),
             ("other", "a.idle.test", LATER, "b.idle.test", "closed gateway gateway"),
-            // A claim that names the host beats a claim to any host, which is written "". Such a
-            // hostless claim competes by rank with another hostless one, and with `*.idle.test`.
+            // A claim that names the host beats a claim to any host, which is written "".
             ("other", "b.test", LATER, "b.test", "ingress ingress gateway"),
             ("other", "", EARLIER, "a.test", "closed gateway gateway"),
+            // Against a claim to any host or `*.idle.test`, a hostless Ingress competes by rank.
             ("other", "", EARLIER, "b.test", "ingress ingress gateway"),
             ("other", "", EARLIER, "", "ingress ingress gateway"),
             ("other", "", EARLIER, "b.idle.test", "ingress ingress gateway"),
             ("other", "", LATER, "b.idle.test", "closed gateway gateway"),
+            // An earlier wildcard also wins in the Gateway's own namespace.
             ("own", "*.test", EARLIER, "a.test", "ingress ingress gateway"),
+            // The Gateway's claim to any host does not close port 80.
             ("other", "", LATER, "b.test", "ingress gateway gateway"),
         ];
         for (namespace, ingress_host, rank, host, expected) in cases {

@@ -1,8 +1,7 @@
 //! Resolves each backend of the routing table to its *upstream*: the pods behind a Service port. A
 //! changed Service or EndpointSlice updates only its own upstreams.
 //!
-//! Routes `acquire` and `release` a Service port, and `update` applies the cluster's changes. Both
-//! `acquire` and `update` call `resolve`, which handles ExternalName Services and calls `select_pods`.
+//! Routes `acquire` and `release` a Service port, and `update` applies the cluster's changes.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -171,9 +170,8 @@ fn resolve(
     let upstream = match names.target(index, &load.service, port) {
         // An ordinary Service.
         None => select_pods(index, &load.service, port, &mut unreachable).unwrap_or_default(),
-        // The ExternalName points to another Service of this cluster. Requests are counted for the
-        // ExternalName Service, so they would never scale that target up from zero. They must
-        // therefore not wait for a scale-up.
+        // The ExternalName points to another Service of this cluster. Requests must not wait for
+        // that Service to scale up from zero, because they do not count as its load.
         Some(Target::Service(service, port)) => Upstream {
             scales_to_zero: false,
             ..select_pods(index, &service, &port, &mut unreachable).unwrap_or_default()

@@ -154,9 +154,8 @@ impl Connection {
         self.is_closing.load(Relaxed)
     }
 
-    /// Whether the HTTP/1 buffers may be released when the connection is next idle. That is allowed
-    /// once after the connection is opened, and then once after each periodic activity check. So a
-    /// busy connection rarely has to allocate new buffers.
+    /// Whether the HTTP/1 buffers may be released when the connection is next idle. A release
+    /// clears the flag and a timer sets it again, so that a busy connection rarely reallocates.
     pub fn may_release_buffers(&self) -> bool {
         self.may_release_buffers.load(Relaxed)
     }

@@ -7,9 +7,7 @@
 //!    request. When the connection is idle, the stream is taken back and the instance is dropped.
 //! 2. `serve` itself waits, without buffers, for the first bytes of the next request.
 //!
-//! hyper does not tell when it is idle, so a [`StageTracker`] infers a `Stage` from its I/O:
-//! `Fresh` before the first request, `Flushed` after a response was sent, and `Idle` once hyper has
-//! then found nothing to read.
+//! hyper does not tell when it is idle, so a [`StageTracker`] infers that from its I/O.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -98,11 +96,10 @@ async fn serve_until_idle(
             Pin::new(&mut instance).graceful_shutdown();
         }
         let mut polled = Pin::new(&mut instance).poll(context);
-        // The buffers may be released once after the connection opens, and then once after each
-        // periodic activity check. Otherwise a busy connection would allocate for every request.
+        // Releases are rate-limited, or a busy connection would allocate buffers for every request.
         let may_release = connection.may_release_buffers();
         if polled.is_pending() && may_release && stage_tracker.stage() == Stage::Flushed {
-            // Let hyper try to read the next request. If there is none, the stage becomes `Idle`.
+            // The response is sent. Let hyper try to read: with no new request, it turns `Idle`.
             polled = Pin::new(&mut instance).poll(context);
         }
         match polled {
@@ -161,9 +158,8 @@ async fn respond(
         tokio::task::yield_now().await;
         informational.take();
     }
-    // The connection may close after a response of unknown length, or with a `Connection` header.
-    // If such a response is marked as HTTP/1.1, hyper still promises keep-alive to an HTTP/1.0
-    // client. So mark the response with the request's version.
+    // An HTTP/1.0 client must not be promised keep-alive if the connection may close after this
+    // response. hyper would promise it for an HTTP/1.1 response, so use the request's version.
     if response.body().size_hint().exact().is_none()
         || response.headers().contains_key(header::CONNECTION)
     {

@@ -58,9 +58,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_header_list_size(MAX_BUFFER_BYTES as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
-    // The bytes received so far of the largest request body that is arriving. Each body updates the
-    // value when it receives data. `widen_windows` resets the value to 0 when it reads it, so a
-    // body that has stopped arriving no longer counts.
+    // The size so far of the largest request body that is still arriving. The bodies raise this
+    // value as data arrives, and `widen_windows` reads and resets it.
     let uploaded = Arc::new(AtomicUsize::new(0));
     // The memory that is reserved for the wide windows. A window that was granted cannot be taken
     // back, so the reservation lasts as long as the connection.

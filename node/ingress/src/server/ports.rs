@@ -21,7 +21,7 @@ use super::Config;
 
 const BACKLOG: i32 = 4096;
 const RETRY: Duration = Duration::from_secs(2);
-/// This many attempts take half an hour, and Events expire after an hour.
+/// Repeats the Event about an occupied port every half hour, because Events expire after an hour.
 const FAILURES_PER_EVENT: u64 = 900;
 
 pub(super) struct Port {
@@ -123,9 +123,8 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
         // Ports 80 and 443 use a socket that was reserved while this process was still root.
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);
     }
-    // For a Gateway's node port, create a new socket as the unprivileged user instead.
-    // SO_REUSEPORT requires that the sockets of the old and the new proxy have the same owner, and
-    // the new proxy will create its socket as this user too.
+    // Any other port is a Gateway's node port. Its socket is created as the unprivileged user, as
+    // the next proxy's will be, because SO_REUSEPORT requires that both have the same owner.
     let socket = Socket::new(socket2::Domain::for_address(address), Type::STREAM, None)?;
     configure(&socket)?;
     socket.bind(&address.into())?;

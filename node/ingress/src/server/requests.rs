@@ -87,10 +87,8 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
-        // The end of an idle connection's last response may still be buffered, and dropping the
-        // connection would lose it. So at the idle timeout, the code below only asks for a graceful
-        // close. The connection is dropped here after `stall_limit`, the time for which a client
-        // may stop reading, which is at least 120 s.
+        // Dropping the connection could lose the buffered end of its last response. So drop it only
+        // after `stall_limit` (at least 120 s), the time for which a client may stop reading.
         if idle > connection.account.stall_limit.get() {
             return;
         }

@@ -23,8 +23,9 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 pub(crate) struct Socket {
-    /// A backend may respond to an upload early and close the connection, and its response must
-    /// still be read.
+    /// If set, a failed write counts as successful, unless the connection was upgraded. A backend
+    /// may respond to an upload early and close the connection, and its response must still be
+    /// read.
     pub ignores_write_errors: bool,
     stream: TcpStream,
     account: Arc<Account>,

@@ -54,10 +54,8 @@ pub(crate) fn detect_dead_peer(socket: &Socket) -> io::Result<()> {
 
 /// Sets `TCP_USER_TIMEOUT`, or clears it if the limit exceeds `KERNEL_RETRANSMIT_TIMEOUT`.
 ///
-/// That option cannot distinguish a peer that has stopped reading from one that has vanished, and
-/// the option overrides the number of keepalive probes. A long value would therefore keep dead
-/// connections open. So a long limit is enforced only by the proxy's own timers, and the kernel's
-/// defaults still find a dead peer.
+/// A long `TCP_USER_TIMEOUT` would keep dead connections open, because it also overrides the
+/// keepalive probes. So a long limit is left to the proxy's own timers.
 pub(crate) fn set_stall_limit(socket: &Socket, limit: Duration) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(limit).filter(|limit| *limit <= KERNEL_RETRANSMIT_TIMEOUT))
 }

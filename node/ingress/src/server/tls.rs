@@ -1,9 +1,6 @@
 //! Handles a connection to a TLS port. The server name (SNI) in the ClientHello decides whether the
 //! proxy serves HTTPS, terminates TLS for a TCP backend, or passes the bytes through.
 //!
-//! `accept` reads the ClientHello with `read_hello`, lets `choose` select one of these three, and
-//! carries that choice out.
-//!
 //! If a Gateway does not serve the SNI, the connection is closed without a TLS alert. The handshake
 //! is not completed, because that would reveal another host's certificate.
 
@@ -216,9 +213,9 @@ impl Tunnel {
         mut client: Box<dyn Io>,
         hello: &[u8],
     ) -> Option<()> {
-        // An `account` tracks the memory of a connection, normally by counting the received bytes.
-        // A tunnel's buffers have a fixed size, so `note_upgraded` stops that counting, and the
-        // fixed size is charged instead.
+        // `account` normally tracks a connection's memory by counting the received bytes. A
+        // tunnel's buffers have a fixed size, so stop counting (`note_upgraded`), and charge that
+        // size.
         connection.account.note_upgraded();
         let _charge = connection.account.charge(TUNNEL_COST + hello.len()).ok()?;
         let namespace = &self.namespace;

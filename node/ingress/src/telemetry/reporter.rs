@@ -1,8 +1,9 @@
 //! Reports the Ingress proxy's load to the node's daemon, for autoscaling (ADR 62). The daemon
-//! connects to a Unix socket and waits for one report, which comes after `LOAD_PERIOD` at the
-//! latest. The report is sent at once when requests wait for a Service that is scaled to zero, when
-//! traffic rises sharply, or when a pod becomes *busy*, which means that it has had open requests
-//! for a second.
+//! connects to a Unix socket, and gets one report within `LOAD_PERIOD`, or at once if:
+//!
+//! - requests wait for a Service that is scaled to zero,
+//! - traffic rises sharply, or
+//! - a pod becomes *busy*, which means that it has had open requests for a second.
 //!
 //! The load of a Service port is sampled once per `TICK`, but only while the port has had recent
 //! requests. An idle proxy therefore samples nothing.
@@ -59,31 +60,28 @@ impl Sampled {
         rate_rise.is_some() || concurrency_rise.is_some()
     }
 
-    /// Whether to report the Service as in use, which keeps it from being scaled to zero. Only
-    /// ports with recent requests are sampled, so this merely checks that the Service can scale to
-    /// zero.
+    /// Whether to report the Service as in use, so that it is not scaled to zero. Every sampled
+    /// port has had recent requests, so only the Service's ability to scale to zero is checked.
     ///
-    /// The autoscaler also learns of requests from metrics scrapes, which lag behind. If it saw the
-    /// last request only after scaling to zero, it would scale the Service up again. So a port
-    /// stays sampled, and in use, for longer than one scrape interval after its last request.
+    /// A port stays sampled for longer than one metrics scrape interval after its last request.
+    /// Otherwise a late scrape could show that request, and scale the Service up from zero again.
     fn is_in_use(&self) -> bool {
         self.load.pods.borrow().scales_to_zero
     }
 
-    /// Returns whether to keep sampling the port, and otherwise clears `is_sampled`. A request that
-    /// finds this flag clear sets it, and adds the port to `newly_active_ports`. A request that
-    /// came just before the flag was cleared does not do so. So this function checks for requests
-    /// once more after it has cleared the flag.
+    /// Returns whether to keep sampling the port. If not, it clears `is_sampled`, so that the next
+    /// request sets that flag again and adds the port to `newly_active_ports`.
     fn keep_or_retire(&self) -> bool {
         if self.idle_ticks < REMEMBERED_TICKS {
             return true;
         }
         self.load.is_sampled.store(false, SeqCst);
+        // A request that came just before the flag was cleared has not added the port, so check.
         let has_new_request = self.load.requests.load(SeqCst) > 0;
         if !has_new_request {
             return false;
         }
-        // If the request has set the flag, `start_sampling` adds a new entry, so drop this one.
+        // If the request came just after, it has added the port anew, and this entry is dropped.
         let was_registered_again = self.load.is_sampled.swap(true, SeqCst);
         !was_registered_again
     }

@@ -1,6 +1,6 @@
-//! Watches the ConfigMaps in which the leading server publishes the configuration of each Gateway
-//! and route. Changes are buffered until the routing table takes them, and only the latest version
-//! of each ConfigMap is kept.
+//! Watches the ConfigMaps in which the leader publishes the configuration of each Gateway and
+//! route. Changes are buffered until the routing table takes them, and only the latest version of
+//! each ConfigMap is kept.
 
 use std::collections::{HashMap, HashSet};
 

@@ -16,14 +16,13 @@ fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value 
     json!({"host": host, "http": {"paths": Vec::from_iter(paths.into_iter().map(path))}})
 }
 
-/// No Ingress takes more memory than its estimated cost.
 #[test]
 fn ingress_memory_use_does_not_exceed_its_estimated_cost() {
     let thousand = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
     let thousand_paths =
         |path: &dyn Fn(usize) -> (String, String)| json!([rule("", (0..1000).map(path))]);
     let web = || "web".to_owned();
-    // Cases that need no particular annotation use this one.
+    // Cases that need no particular annotation use `shared`.
     let shared = json!({"ingress.caravel.io/shared-with": "*"});
     let unknown_keys = (0..8).map(|n| (format!("ingress.caravel.io/{n}"), "\u{1}".repeat(300)));
     let unknown_keys = Value::from_iter(unknown_keys);

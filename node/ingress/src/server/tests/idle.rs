@@ -14,8 +14,7 @@ use crate::allocations::ALLOCATED;
 #[tokio::test]
 async fn an_idle_connection_holds_no_buffers() {
     const COUNT: usize = 200;
-    // Start a proxy whose host `b` responds with `ok`. `ALLOCATED` counts the bytes in use. The
-    // baseline is taken after the first connection, to exclude one-time allocations.
+    // Start a proxy whose host `b` responds with `ok`.
     let (proxy, _) = proxy_with_scripted_pod(&[]).await;
     let (mut clients, mut before) = (Vec::with_capacity(COUNT + 1), None);
     for _ in 0..=COUNT {
@@ -23,6 +22,7 @@ async fn an_idle_connection_holds_no_buffers() {
         send(&mut client, "GET / HTTP/1.1\r\nHost: b\r\n\r\n").await;
         read_until(&mut client, "\r\n\r\nok").await;
         clients.push(client.into_std().unwrap());
+        // Count the bytes in use from after the first connection, to exclude one-time allocations.
         before.get_or_insert(ALLOCATED.get());
     }
     let each = (ALLOCATED.get() - before.unwrap()).unsigned_abs() / COUNT;
