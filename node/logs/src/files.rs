@@ -32,8 +32,8 @@ impl LogName {
         })
     }
 
-    /// The file's name in the archive: `CONTAINER.NANOSECONDS.ORIGINAL`. The time distinguishes the runs of a static pod, which may come
-    /// back with the same UID.
+    /// The file's name in the archive: `CONTAINER.NANOSECONDS.ORIGINAL`. The time distinguishes the
+    /// runs of a static pod, which may come back with the same UID.
     pub fn archive_name(&self) -> String {
         let last_written = self.last_written.as_nanosecond();
         format!("{}.{last_written}.{}", self.container, self.original)

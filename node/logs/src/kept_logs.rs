@@ -22,9 +22,8 @@ use crate::{Archive, PodRecord, Retention};
 
 /// How often the size and age limits are enforced.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// How often all namespaces are read again, to find deleted ones. Until then, a new namespace of
-/// the same name still cannot read the old logs, because a search selects records by the
-/// namespace's UID.
+/// How often all namespaces are read again, to find deleted ones. The delay exposes no logs to a
+/// new namespace of the same name, because a search selects records by the namespace's UID.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The delay before namespaces are read, so that pods that start together share one request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -119,9 +118,8 @@ impl KeptLogs {
             self.archive
                 .reconcile(&pod_uids, current_namespace.as_ref())
         });
-        // The archive cannot decide about an unbound record if the namespace was modified after the
-        // pod was last seen. The namespace might have been deleted and created again, and the pod
-        // would then belong to the deleted one.
+        // An `undecided` record may belong to an earlier namespace of the same name. The namespace
+        // was modified after the pod was last seen, so it might have been recreated.
         for record in undecided {
             // Deleting a namespace deletes its pods. This pod was recorded before the namespace was
             // read above. So if the pod still exists, it belongs to the namespace that was read.

@@ -11,8 +11,8 @@ const MAX_FILE_NAME: usize = 255;
 const MIN_ID_DIGITS: usize = 8;
 const SUFFIX: &str = ".log";
 
-/// The name of a pod's directory in `/var/log/pods`. A pod name that was parsed from the result,
-/// and so may be shortened, gives the same result again.
+/// The name of a pod's directory in `/var/log/pods`. Passing the shortened pod name from such a
+/// directory gives the same directory again.
 #[must_use]
 pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
     let pod = truncate_pod_name(pod, namespace.len() + uid.len() + 2);

@@ -108,9 +108,8 @@ impl Search {
             let source = &self.sources[source_index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
-                // If a search runs out of time, the client continues it with an earlier `until`.
-                // Matching a costly pattern against the newer lines again could use up the time
-                // limit once more. So those lines are skipped before they are matched.
+                // Skip lines after `until` before the costly match. A client resumes a timed-out
+                // search with an earlier `until`, and must not time out on the same lines again.
                 let is_too_new = name.last_written > self.until
                     && line
                         .timestamp

@@ -230,9 +230,9 @@ impl Index {
         self.remove_if_unused(&file.pod_uid);
     }
 
-    /// Forgets a pod that has left the node and has no kept files. A pod is not forgotten while its
-    /// live directory exists. Such a pod was deleted while the node was off, and its logs have yet
-    /// to be moved.
+    /// Forgets a pod that has left the node and has no kept files. If its live directory still
+    /// exists, the pod was deleted while the node was off, and is remembered until its logs are
+    /// moved.
     pub fn remove_if_unused(&mut self, uid: &str) {
         let is_unused = |pod: &Pod| {
             !pod.is_live && pod.files.is_empty() && !self.live_directory(&pod.record).exists()

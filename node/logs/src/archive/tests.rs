@@ -1,12 +1,7 @@
 //! Tests of which logs a node keeps in its archive, for how long, and for which namespace.
 //!
-//! `Node::new` takes the archive's size limit, and archived logs expire after an hour. `Node::open`
-//! simulates a restart of the daemon, in the same directory `top`. `keep_run` archives the log of
-//! one run of a container, `delete_pod` archives all logs of a pod, and `sweep` enforces the
-//! limits.
-//!
-//! Times are in seconds, and each log line is written with its time. `namespace` takes a name, a
-//! UID and a resource version. `Node::start_pod` creates pods at the resource version 10.
+//! `Node::new` takes the archive's size limit, and `Node::open` simulates a restart of the daemon.
+//! Times are in seconds, and archived logs expire after an hour.
 
 use std::fs;
 use std::path::Path;
@@ -24,6 +19,7 @@ fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_e
     node.write(&pod, "main/0.log.20260101-000000.0", &[(1, "rotated")]);
     node.write(&pod, "main/0.log", &[(2, "crashed")]);
     node.write(&pod, "main/1.log", &[(3, "running")]);
+    // Archive the container's run 0 at second 10. Deleting the pod archives the rest.
     node.archive.keep_run("web", "main", 0, at(10));
     assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
     node.delete_pod(&pod, HOUR);
@@ -93,13 +89,14 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
 #[test]
 fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     let node = Node::new(MIB);
-    // The archive has a record of each pod. `reconcile` *binds* the records that belong to the
-    // `current` namespace, by storing its UID in them. It also deletes the logs of earlier
-    // namespaces of that name, and returns the records whose namespace it cannot tell.
+    // `reconcile` *binds* each pod's record to the `current` namespace, by storing that namespace's
+    // UID in it. It deletes the logs that are bound to another UID, and returns the records whose
+    // namespace it cannot tell.
     let reconcile = |current| {
         let pods = node.archive.pods_of("shop");
         node.archive.reconcile(&pods, current)
     };
+    // The arguments are a name, a UID and a resource version. `start_pod` uses the version 10.
     let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
     // Three pods start in the old namespace. The first reconcile binds the pods `bound` and
     // `static`, but not the pod `unbound`, which starts after it.
