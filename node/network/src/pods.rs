@@ -314,11 +314,11 @@ pub(crate) fn io_error(doing: impl Into<String>) -> impl FnOnce(std::io::Error) 
 }
 
 /// Makes a link ignore router advertisements and redirects, so that no pod can become a router for
-/// another pod or the host, and pod traffic keeps crossing the host. Also enables IPv6 on the link,
-/// without duplicate address detection. If the cluster does not use IPv6 (`is_used` is false),
-/// only `accept_ra` is set, and an error is ignored, because the kernel may lack that setting.
+/// another pod or the host, and pod traffic keeps crossing the host. If the cluster uses IPv6
+/// (`is_used`), also enables IPv6 on the link, without duplicate address detection.
 fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
     if !is_used {
+        // Ignore an error, because the kernel may lack this setting.
         _ = sysctl::set_ipv6(link, "accept_ra", "0");
         return Ok(());
     }

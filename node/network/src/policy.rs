@@ -1,10 +1,7 @@
 //! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
 //!
-//! `compile` builds one namespace's chains, `sets` maintains the sets of pods that those chains
-//! match, and `filter` puts the chains and sets into a table for routed packets. `bridge` keeps
-//! pods from bypassing that table. `state` decides what to recompile after a change, and `Enforcer`
-//! applies the difference. The tables are separate from the Services' table, and exist only while
-//! there is at least one NetworkPolicy.
+//! The [`Enforcer`] recompiles the namespaces that a change affects, and applies the difference.
+//! Its tables are separate from the Services' table, and exist only while there is a NetworkPolicy.
 
 mod bridge;
 mod compile;

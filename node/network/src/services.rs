@@ -1,12 +1,11 @@
 //! The Service proxy of one node, which replaces kube-proxy: from Services and EndpointSlices to
 //! nftables rules.
 //!
-//! `compile` builds one Service's rules, `table` finds the Services to recompile, `diff` computes
-//! the nft script, and a `Firewall` applies the script as one transaction. A Service's rules are
-//! elements of shared nftables maps, and it usually has no chain of its own, so neither a change
-//! nor a new connection takes longer when there are more Services (ADR 24). `reserved` lists the
-//! addresses and ports that no Service may take. `budget` limits the size of one namespace's rules,
-//! and `turns` keeps one namespace's large changes from delaying the changes of other namespaces.
+//! A change passes through four stages: `table` finds the Services that it affects, `compile`
+//! builds their rules, `diff` computes the nft script, and a `Firewall` applies the script.
+//!
+//! Most Services are only elements of shared nftables maps, and have no chain of their own. More
+//! Services therefore slow down neither a change nor a new connection (ADR 24).
 
 mod budget;
 mod catalog;

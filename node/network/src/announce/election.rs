@@ -1,4 +1,4 @@
-//! One machine's state machine for electing the owner of one virtual IP. It does no I/O.
+//! Elects the owner of a virtual IP. Each machine runs this state machine, which does no I/O.
 //!
 //! The machines that could own the address are the candidates. As in VRRP, they send each other
 //! *advertisements*, which say that the sender claims or owns the address. A new owner also
@@ -23,9 +23,8 @@ const OWNER_TIMEOUT: Duration = Duration::from_millis(1200);
 const MAX_SKEW_MS: u64 = 300;
 /// A candidate becomes the owner if no greater claim arrives within this time.
 const CLAIM_DURATION: Duration = Duration::from_millis(150);
-/// A new owner sends this many announcements, `ANNOUNCEMENT_INTERVAL` apart. If the former owner's
-/// process was killed, its kernel keeps the address for a few seconds, and may still answer ARP
-/// requests for it. The announcements must therefore continue until that kernel drops the address.
+/// A new owner sends this many announcements, `ANNOUNCEMENT_INTERVAL` apart. They must outlast the
+/// few seconds for which the kernel of a killed owner still answers ARP requests for the address.
 const ANNOUNCEMENTS: u8 = 8;
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -53,8 +52,8 @@ pub(super) enum Claim {
     Held,
 }
 
-/// `until` is when the state advances to the following state. An owner has `announcements` left to
-/// send, and `next` is the time of the next one.
+/// At `until`, `Standby` becomes `Claiming`, and `Claiming` becomes `Owner`. An owner has
+/// `announcements` left to send, and `next` is the time of the next one.
 #[derive(Clone, Copy, Debug)]
 enum State {
     Standby { until: Instant },
@@ -112,9 +111,8 @@ impl Election {
         }
     }
 
-    /// Handles another machine's advertisement. `generation` compares the generation of the
-    /// sender's cluster with this machine's. A cluster that was restored or reset has a higher
-    /// generation than the original, and its machines win whatever the claims are (ADR 52).
+    /// Handles another machine's advertisement. `generation` is `Greater` if the sender's cluster
+    /// has replaced this machine's by a restore or reset. The newer cluster always wins (ADR 52).
     pub fn on_advertisement(
         &mut self,
         (sender, generation): (u64, Ordering),
@@ -204,9 +202,8 @@ impl Election {
         step
     }
 
-    /// If this process was paused while it owned the address, makes it claim the address anew.
-    /// Another machine may have taken over meanwhile, and should keep the address. If both machines
-    /// advertised `Held`, their IDs would decide. `Claiming` always loses to `Held`.
+    /// After a pause of this process, an owner goes back to `Claiming`. Another machine may have
+    /// taken over, and should keep the address. `Claiming` always loses to that machine's `Held`.
     fn reclaim_after_pause(&mut self, now: Instant) {
         let was_paused = now.duration_since(self.last_active) > OWNER_TIMEOUT;
         self.last_active = now;

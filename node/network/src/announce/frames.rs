@@ -171,7 +171,7 @@ pub(super) fn reply_or_announcement(
     match (address, requester) {
         (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, ARP_REPLY, (own, ip), (mac, to)),
         (IpAddr::V4(ip), _) => arp(BROADCAST, ARP_REQUEST, (own, ip), (UNKNOWN_MAC, ip)),
-        // A requester without an address (`::`) is answered through all nodes, in the next arm.
+        // A requester without an address (`::`) gets the multicast of the next arm instead.
         (IpAddr::V6(ip), Some((mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
             neighbour_advertisement((own, ip), (mac, to), true)
         }

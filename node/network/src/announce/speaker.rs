@@ -1,9 +1,8 @@
 //! Runs the election for each virtual IP on its link (network interface), and answers ARP requests
 //! and neighbour solicitations for the IPs that this machine owns.
 //!
-//! The machines that could own an IP broadcast their claims to it, and the strongest claim wins.
-//! A frame with such claims is an *advertisement*. An *announcement* is the gratuitous ARP (or its
-//! IPv6 equivalent) with which the winner draws the IP's traffic to itself.
+//! The machines that could own an IP broadcast their claims to it in *advertisement* frames. The
+//! strongest claim wins, and the winner draws the IP's traffic to itself with a gratuitous ARP.
 //!
 //! The loop in [`announce`] has three steps:
 //!
@@ -47,9 +46,8 @@ pub enum Delivery {
 /// The addresses to announce, and how fit this node is to hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
-    /// The virtual IPs for which this machine is a candidate, each with an optional fallback
-    /// address, which is one of the machine's own. A virtual IP that is in none of the machine's
-    /// subnets is announced on the link that has the fallback address.
+    /// The virtual IPs for which this machine is a candidate. An IP outside the machine's subnets
+    /// is announced on the link that has the map's value, which is one of the machine's addresses.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     /// A machine of poor fitness owns an address only if there is no other candidate.
     pub fitness: Fitness,
@@ -184,8 +182,8 @@ fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Opt
     })
 }
 
-/// Compares a sender's generation with this machine's. A sender of an earlier release sends no
-/// generation and ignores this machine's, so the two then count as equal.
+/// Compares a sender's generation with this machine's. They count as equal if either is missing,
+/// because earlier releases neither send nor read a generation.
 fn compare_generations(sender: Option<u64>, own: Option<u64>) -> Ordering {
     match (sender, own) {
         (Some(sender), Some(own)) => sender.cmp(&own),
@@ -334,7 +332,8 @@ impl Speaker {
         }
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &mut self.entries {
-            // `step` says whether to send an advertisement or an announcement right now.
+            // `step.advertise` means that the claim must be sent right now. `step.announce` means
+            // the same for a gratuitous ARP, or its IPv6 equivalent.
             let step = entry.election.tick(now);
             let link = entry.link;
             match entry.election.claim(fitness) {
@@ -345,7 +344,7 @@ impl Speaker {
                 }
                 Some(_) => {}
             }
-            // Add or renew the lease. It must exist before an announcement draws traffic here.
+            // Add or renew the lease. It must exist before a gratuitous ARP draws traffic here.
             if self.delivery == Delivery::Local
                 && entry.election.is_owner()
                 && (is_advertisement_due || step.announce)

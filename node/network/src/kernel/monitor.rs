@@ -17,11 +17,10 @@ static TRANSACTIONS_ENDED: AtomicU64 = AtomicU64::new(0);
 
 /// Marks a running nftables transaction of this process.
 ///
-/// A large transaction overflows the buffer of every nftables subscription, and notifications are
-/// lost. An overflow normally counts as a change, so each reconciler would rebuild its table. Each
-/// rebuild could cause the next overflow, without end. So an overflow is ignored if this process
-/// has run a transaction. A change by another process may be lost in such an overflow, but the
-/// reconcilers' periodic checks find that change.
+/// A large transaction overflows the buffer of every nftables subscription. If that overflow
+/// counted as a change, each rebuild of a table would trigger the next one, without end. So an
+/// overflow is ignored after this process's own transaction. If that hides another process's
+/// change, the reconcilers' periodic checks find it.
 pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
@@ -162,8 +161,7 @@ impl Monitor {
             .ended_at_last_drain
             .as_ref()
             .map(|last| last.swap(TRANSACTIONS_ENDED.load(SeqCst), SeqCst));
-        // Whether a transaction of this process has run at any time since the previous drain. If
-        // more transactions have begun by now than had ended then, one of them has run in between.
+        // This is true if any of our transactions had not yet ended at the previous drain.
         let has_own_transaction_run = || match ended_at_previous_drain {
             Some(ended) => TRANSACTIONS_BEGUN.load(SeqCst) != ended,
             None => false,

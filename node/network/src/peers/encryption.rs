@@ -1,9 +1,9 @@
 //! Computes this node's WireGuard peers and routes from the list of other nodes. It also builds the
 //! *guard*, the nftables rules that drop unencrypted pod traffic. It does no I/O.
 //!
-//! WireGuard always carries the traffic to a peer's pod range. It carries the traffic to the peer's
-//! internal IP only if that IP is known to belong to the peer. Otherwise connections use the node's
-//! *bridge address* instead, which is the first address of its pod range.
+//! WireGuard always carries the traffic to a peer's pods. It carries the traffic to the peer's
+//! internal IP only if that IP is known to belong to the peer. If not, connections go to the peer's
+//! *bridge address*, the first address of its pod range, so that they are still encrypted.
 
 mod holders;
 mod steering;
@@ -26,8 +26,8 @@ pub use holders::{Answers, Holders, holders};
 pub(crate) use steering::MARK;
 pub use steering::Users;
 
-/// For each node by name, maps every internal IP that WireGuard does not carry to the bridge
-/// address to connect to instead.
+/// By node name: each internal IP that WireGuard does not carry, with the bridge address that
+/// replaces it.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -130,9 +130,8 @@ fn add_endpoints(
     }
 }
 
-/// Whether `ip` is known to belong to `node`. An IP belongs to its *holder*: the node that has
-/// answered a WireGuard probe there. If it has no holder, the node needs a label that marks its
-/// addresses as trusted.
+/// Whether `ip` is known to belong to `node`, because the node has answered a WireGuard probe
+/// there. If no node has answered there, `node` needs a label that marks its addresses as trusted.
 fn belongs_to(ip: IpAddr, node: &PeerNode, member: &Member, holders: &Holders) -> bool {
     match holders.get(&ip) {
         Some(holder) => *holder == node.name,
@@ -176,9 +175,8 @@ pub fn is_unicast(ip: IpAddr) -> bool {
 /// Builds the nftables table that drops pod traffic outside WireGuard. Without the table, a packet
 /// for another node's pod would take the default route whenever the route to that node is missing.
 ///
-/// A pod whose host port is WireGuard's `port` would capture WireGuard's traffic with a DNAT rule.
-/// Only the first matching DNAT rule applies. So the table has an earlier one that changes nothing:
-/// it maps `port` to the same port.
+/// The table also maps WireGuard's `port` to itself. Only the first matching DNAT rule applies, so
+/// this keeps a pod with that host port from capturing WireGuard's traffic.
 ///
 /// On any link but the bridge, WireGuard and loopback, the three drop rules match:
 ///

@@ -174,17 +174,18 @@ pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
         .filter(|second| primary.contains(&ip) && secondary.contains(second))
 }
 
-/// Returns every allocatable address in round-robin order, beginning after `last`.
+/// Returns every allocatable address, beginning after `last`. In 10.42.1.0/29, the addresses after
+/// .4 are .5, .6, .2, .3 and .4.
 fn round_robin(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
-    // `number` converts an address to an integer, and `nth` returns the address at an offset in a
-    // range. The offsets 0 and 1 are the network and the gateway.
+    // `number` converts an address to an integer, and `nth` returns the address at an offset.
     let span = |range: IpNet| number(range.broadcast()) - number(range.network());
     // Use at most 65,535 addresses of a range. No node runs more pods than that, and the limit
     // keeps IPv6 addresses short.
     let end = ranges.iter().map(span).fold(0xffff, u128::min);
+    // The offsets `2..end` are allocatable, because 0 is the network and 1 is the gateway.
     let count = end.saturating_sub(2);
     let last_offset = number(last) - number(ranges.primary().network());
-    // The next offset is `last_offset + 1`, and `start` counts from offset 2.
+    // This is the position of the next offset, `last_offset + 1`, within `2..end`.
     let start = last_offset.saturating_sub(1);
     (0..count).map(move |i| nth(ranges.primary(), 2 + (start + i) % count))
 }

@@ -231,11 +231,11 @@ impl<'a> Builder<'a> {
         self.add_set(name, members)
     }
 
-    /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them. The
-    /// proxy is not a pod, but policies can select it as if it were one, by a fixed namespace and
-    /// label. A node's source address does not identify the proxy, because packets that the node
-    /// only forwards can have it too. So the proxy sends with the maximum TTL, and the match checks
-    /// the TTL, which is lower in a forwarded packet.
+    /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them.
+    /// Policies select the proxy as if it were a pod, by a fixed namespace and label.
+    ///
+    /// The proxy is recognized by a node's source address and the maximum TTL. The address alone is
+    /// not enough: packets that a node only forwards can have it too, but have a lower TTL.
     pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
         let (key, value) = ingress_identity::LABEL;
         let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);

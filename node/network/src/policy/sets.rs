@@ -2,9 +2,7 @@
 //! the same selector share a set. A pod change updates the sets' elements without recompiling any
 //! policy. This module does no I/O.
 //!
-//! A [`Peer`] has the parts of a pod that a policy can match. [`ClusterObjects`] is a snapshot of the
-//! cluster's pods, namespaces and policies. [`LocalNode`] describes this node and its local pods, for
-//! which it is more up to date than the API server.
+//! A [`Peer`] is a pod, reduced to the parts that a policy can match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,9 +47,9 @@ impl NamedSet {
         }
     }
 
-    /// Returns the estimated work of building the set. Each namespace has a budget for such costs.
-    /// Every namespace that uses the set is charged in full. If the users split the cost, one that
-    /// stopped using the set would raise the others' shares, and could push them over their budget.
+    /// Returns the estimated work of building the set. Each namespace that uses the set is charged
+    /// this full cost against its budget. If the cost were split, one namespace could push the
+    /// others over their budgets by no longer using the set.
     pub fn cost(&self, objects: &ClusterObjects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
@@ -71,9 +69,8 @@ impl NamedSet {
     }
 }
 
-/// A pod to remove from the sets or to add to them. The `ClusterObjects` supply the labels of the
-/// pod's namespace: the old snapshot for a removal, and the new snapshot for an addition. The
-/// number is [`REMOVE`] or [`ADD`].
+/// A pod, the version of the cluster that has the labels of its namespace, and whether to
+/// [`REMOVE`] the pod from the sets or to [`ADD`] it.
 pub(super) type PodDelta<'a> = (&'a Peer, &'a ClusterObjects, isize);
 
 const REMOVE: isize = -1;
@@ -103,9 +100,9 @@ pub(super) fn pod_deltas<'a>(
         let pods_in_relabelled = relabelled
             .iter()
             .flat_map(|name| objects.pods.range(keys_in(name)));
-        // Remote pods are taken from the API objects, and local pods from the node's own records.
-        // A changed pod of a relabelled namespace is taken only with its namespace, or it would
-        // count twice.
+        // Take other nodes' pods from the API's `objects`, and local pods from `node`, which is
+        // more up to date. All pods of a relabelled namespace are taken, so skip its changed pods,
+        // which would count twice.
         let remote = changed_pods
             .map(|pod| &**pod)
             .filter(|pod| !is_relabelled(pod))

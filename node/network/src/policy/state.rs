@@ -27,7 +27,7 @@ pub(super) struct State {
     pub bridge: Table,
     /// The stale namespaces, longest waiting first.
     pub stale: VecDeque<String>,
-    /// Whether the last transaction left out all namespaces with policies, in favour of a new pod.
+    /// Whether `next_turn` last postponed all namespaces with policies, to start a new pod sooner.
     skipped_last_turn: bool,
     /// Whether the last turn went to a namespace with a new pod, ahead of others that had waited
     /// longer.
@@ -136,10 +136,10 @@ impl State {
             .collect()
     }
 
-    /// Marks the namespaces over their budget as stale, to find out whether they fit now. The
-    /// compilation of such a namespace stopped early, so some of its sets of pod IPs were never
-    /// built. When pods of a missing set are deleted, no tracked set shrinks, and nothing else
-    /// would make the namespace stale.
+    /// Queues the namespaces that are over budget for recompilation, because they may fit by now.
+    ///
+    /// `advance` cannot detect that: it tracks only the sets of pod IPs that were built, and such a
+    /// namespace's compilation stopped before it had built all of its sets.
     pub fn retry_over_budget(&mut self) {
         let keys = self.over_budget();
         self.mark_stale(
@@ -164,8 +164,8 @@ impl State {
     ///   the transaction is quick.
     /// - If the pod's namespace has policies, it jumps the queue.
     fn next_turn(&mut self) -> Vec<String> {
-        // Find the namespaces that have a new pod: one that no IP family's table has compiled yet.
-        // Pods whose namespace and labels are still unknown are skipped.
+        // Find the namespaces that have a new pod, which is a pod without compiled rules. Skip the
+        // pods whose namespace and labels are still unknown.
         let mut with_new_pod = BTreeSet::new();
         for (uid, (_, pod)) in &self.machine.pods {
             let Some(pod) = pod else { continue };
@@ -181,13 +181,13 @@ impl State {
             |name: &String| self.objects.policies.range(keys_in(name)).next().is_some();
         let (mut with_policy, mut turn): (Vec<_>, Vec<_>) =
             self.stale.drain(..).partition(has_policy);
-        // The first exception. So far, `turn` has only the namespaces without a policy.
+        // `turn` has the namespaces without a policy. If one has a new pod, postpone the others.
         let turn_has_new_pod = turn.iter().any(|name| with_new_pod.contains(name));
         let leaves_out_policies =
             turn_has_new_pod && !with_policy.is_empty() && !self.skipped_last_turn;
         self.skipped_last_turn = leaves_out_policies;
         if !leaves_out_policies && !with_policy.is_empty() {
-            // The second exception. If it does not apply, take the longest waiting, at index 0.
+            // A namespace with a new pod may jump the queue. Otherwise take the longest waiting.
             let first_with_new_pod = with_policy
                 .iter()
                 .position(|name| with_new_pod.contains(name));

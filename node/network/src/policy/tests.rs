@@ -1,10 +1,9 @@
 //! Tests the nftables rules that NetworkPolicies compile to. `tests/e2e` sends real packets through
-//! these rules. The compiler's inputs are the API `ClusterObjects`, and the `LocalNode`: this node's
-//! own addresses and local pods.
+//! these rules.
 //!
-//! Each namespace has a *budget*, a limit on the cost of its rules. A changed namespace is *stale*
-//! until it is recompiled. `State::advance` returns the next nft script, and recompiles at most one
-//! stale namespace that has policies.
+//! The compiler, `State`, is incremental: `advance` takes the new objects and returns an nft
+//! script. One call recompiles the policies of at most one namespace, and the other changed
+//! namespaces wait in `State::stale`.
 
 use std::cell::Cell;
 
@@ -214,8 +213,8 @@ fn an_over_budget_network_policy_fails_closed_without_affecting_other_namespaces
     let with_set = json!({"ports": [{"port": 1}, {"port": 3}]});
     let blocks = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.{number}.0.0/24")}}));
     let with_ranges = json!({"from": Vec::from_iter(blocks)});
-    // Each case repeats one rule often enough to exceed the budget. The budget fits about 5000
-    // empty rules, and fewer rules with a set of ports or with many IP ranges.
+    // Each namespace has a budget for the cost of its rules: about 5000 empty rules, and fewer with
+    // a set of ports or many IP ranges. Each case repeats one rule often enough to exceed it.
     for (rule, count) in [(json!({}), 5001), (with_set, 1400), (with_ranges, 300)] {
         let (mut objects, local_node) = cluster(spec(&rule, count));
         objects.policies.insert("b/p".into(), small.clone());
@@ -394,8 +393,8 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
             words.sort();
             words
         };
-        // Only the first and the last script delete tables. So this variable ends up with the
-        // result of all incremental changes, which the last script's full compilation must match.
+        // The last script deletes all tables and writes a full compilation. The rules from just
+        // before it, which the incremental changes built, must be the same.
         let mut before_last_replacement = Vec::new();
         apply_random_changes(40, |script| {
             if script.contains("delete table") {
@@ -460,7 +459,6 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
     assert_eq!(visited, [(2, 2); 2]);
 }
 
-/// A namespace with a new pod is compiled alone, ahead of a namespace whose policies have changed.
 #[test]
 fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_changes() {
     // The new pods are in namespace `b`, and the policies of `a` change.
@@ -482,12 +480,12 @@ fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_change
         assert_eq!(POLICIES_VISITED.take(), policies_in_b);
         assert_eq!(state.stale, ["a"]);
 
-        // Namespace `a` is compiled next, although `b` has another new pod. If `b` has a policy,
-        // that pod is isolated and accepts nothing (an empty list) until `b` is compiled. Without a
-        // policy, `b` does not have to wait, and the pod is not isolated (`None`).
+        // Namespace `a` is compiled next, although `b` has another new pod.
         add_local(&mut local_node, "next", pod("b", "web", "10.42.0.5"));
         state.advance(&objects, &local_node);
         assert_eq!(POLICIES_VISITED.take(), 101);
+        // Until `b` is compiled, that pod accepts nothing (an empty list) if `b` has a policy.
+        // Without a policy, the pod is not isolated (`None`).
         assert_eq!(
             allowed(&state, "10.42.0.5/ingress"),
             (policies_in_b > 0).then(Vec::new)

@@ -36,10 +36,9 @@ const MAX_ENDPOINTS: usize = 1000;
 /// The most map elements for endpoints, over all addresses and ports of a Service.
 const MAX_ELEMENTS: usize = 100_000;
 
-/// Returns the most endpoints per port, for a Service with these numbers of ports and addresses.
-/// Each pair of a port and an address has its own list of endpoints, and the node port counts as
-/// one more address. For example, 10 ports on 19 addresses have 10 * 20 lists. These share the
-/// 100,000 elements, so each list gets 500 endpoints.
+/// Returns the most endpoints per port that fit into [`MAX_ELEMENTS`]. Each port has a list of
+/// endpoints for each address, and one more for its node port. For example, 10 ports on 19
+/// addresses have 10 * 20 lists, so each list gets 500 endpoints.
 pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
@@ -74,9 +73,9 @@ pub(super) fn cost(inputs: &Inputs, machine: &NodeProperties, family: Family) ->
         return 0;
     };
     let ports = Port::of_service(service).count();
-    // A destination is an address and port of the Service, and has one list of endpoints.
-    // `external` counts the destinations that are not on the cluster IP. Each of those has a second
-    // list if the external traffic policy is `Local`.
+    // A *destination* is an address and port of the Service, and has one list of endpoints.
+    // `external` counts those that are not on the cluster IP. With the traffic policy `Local`, each
+    // of those has a second list, of the local endpoints.
     let external = ports * (addresses - 1) + reserved::node_ports(service).count();
     let lists_per_external = if balancer::is_local(service) { 2 } else { 1 };
     let lists = ports + external * lists_per_external;
@@ -115,23 +114,23 @@ fn distinct_endpoint_counts(
     }
 }
 
-/// Returns the cost of a Service's chains. Ports with equally many endpoints share their chains, so
-/// the chains are needed once for each of the `endpoint_counts` different counts. Each count after
-/// the first also needs a map, which costs as much as a set.
-fn chains_cost(endpoint_counts: usize, has_external: bool, is_sticky: bool) -> usize {
-    let mut cost_per_count = 0;
+/// Returns the cost of a Service's chains. Ports with the same number of endpoints share a group of
+/// chains, so there are `group_count` groups. Each group after the first also needs a map,
+/// which costs as much as a set.
+fn chains_cost(group_count: usize, has_external: bool, is_sticky: bool) -> usize {
+    let mut cost_per_group = 0;
     if has_external {
         // There are up to three chains: for node ports, for other addresses, and for source ranges.
         // Each is counted with three rules.
-        cost_per_count += 3 * (CHAIN_COST + 3 * RULE_COST);
+        cost_per_group += 3 * (CHAIN_COST + 3 * RULE_COST);
     }
     if is_sticky {
         // Session affinity needs a chain of six rules. External destinations can need four: for
         // addresses and for node ports, each with all endpoints and with only the local ones.
         let chains = if has_external { 4 } else { 1 };
-        cost_per_count += chains * (CHAIN_COST + 6 * RULE_COST);
+        cost_per_group += chains * (CHAIN_COST + 6 * RULE_COST);
     }
-    endpoint_counts * cost_per_count + (endpoint_counts - 1) * SET_COST
+    group_count * cost_per_group + (group_count - 1) * SET_COST
 }
 
 /// A few `loadBalancerSourceRanges` get one rule each, and more of them get a set.

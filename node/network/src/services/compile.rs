@@ -5,10 +5,6 @@
 //! Each destination becomes an element of a verdict map, which sends its packets to a *picker*: a
 //! shared chain that DNATs to a random endpoint. A destination without endpoints is rejected
 //! instead.
-//!
-//! `compile` goes through the Service's ports. For each port, a `Builder` adds the cluster IP with
-//! `add_internal`, and every other destination with `add_external`. Both call `pick`, which selects
-//! the endpoints.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -53,8 +49,8 @@ struct Builder<'a> {
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,
-    /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
-    /// endpoints are on such nodes, because they are then all used despite being unreachable.
+    /// The endpoints on unreachable nodes, which get no new traffic. If no endpoint is reachable,
+    /// all are in `endpoints` instead.
     avoided: Vec<Endpoint>,
     /// The endpoints' addresses, if the port is UDP.
     udp: Option<Arc<UdpEndpoints>>,
@@ -152,9 +148,8 @@ pub(super) fn compile(
             match role {
                 Role::Cluster => builder.add_internal(to),
                 Role::External | Role::NodePort => builder.add_external(to, None),
-                // The Ingress proxy's ports get no DNAT rule, so that connections reach the proxy
-                // directly. `UnlistedBalancer` is a load balancer on an address of this machine
-                // that the Node object does not list.
+                // The Ingress proxy's ports get no DNAT rule, so that connections reach the proxy.
+                // `UnlistedBalancer` is an address of this machine that its Node does not list.
                 Role::Balancer | Role::UnlistedBalancer if ingress_proxy_ports.contains(&port) => {}
                 // Only a load balancer's addresses are subject to the source ranges.
                 Role::Balancer | Role::UnlistedBalancer => {
@@ -233,9 +228,8 @@ impl Builder<'_> {
             seconds: seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS),
             picker,
         };
-        // A client may be pinned to an endpoint whose node is unreachable (`avoided`). That
-        // endpoint stays in the affinity map and leads to a substitute, so that the client returns
-        // to it later. Such entries count against `max_endpoints`, so only `spare` of them fit.
+        // An endpoint on an unreachable node stays in the affinity map, pointing to a substitute,
+        // so that its clients return to it later. Keep as many as `max_endpoints` has room for.
         let spare = if local { 0 } else { self.max_endpoints - count };
         let avoided = &self.avoided[..spare.min(self.avoided.len())];
         Some(sticky.add(self.rules, key, &chosen, avoided))
@@ -293,10 +287,10 @@ impl Builder<'_> {
         // The chain's last rule, or `None` if external clients have no endpoint.
         let for_external_clients = match any_endpoint {
             Some(any_endpoint) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
-                // The policy `Local` restricts only external clients: pods and the node itself
-                // reach every endpoint. The exception is a pod of another node whose packets arrive
-                // through WireGuard. An endpoint on a third node would reply to that pod directly,
-                // so this node could not reverse the DNAT. Such a pod counts as external.
+                // The policy `Local` restricts only external clients, so pods and the node itself
+                // reach every endpoint. A pod whose packets arrive through WireGuard counts as
+                // external: an endpoint on a third node would reply to it directly, and this node
+                // could not reverse the DNAT.
                 let (pods, link) = (pods.trunc(), caravel_wireguard::LINK);
                 body.push(format!(
                     "{ip} saddr {pods} iifname != {link} {any_endpoint}"

@@ -6,9 +6,6 @@
 //! 2. `serving` lists their usable endpoints, each with the address to send its traffic to.
 //! 3. `choose` applies the traffic policy and `trafficDistribution`.
 //! 4. `limit_per_node` caps the number of endpoints.
-//!
-//! [`NodeProperties`] describes this node. A node's *bridge address* is its own address on the bridge of
-//! its pods.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -119,6 +116,7 @@ pub(crate) fn serving(
 }
 
 /// Returns the IP to which the endpoint's traffic is sent, or `None` if the endpoint is skipped.
+/// `machine` is this node. A node's *bridge address* is its own address on the bridge of its pods.
 fn destination_ip(
     endpoint: &v1::Endpoint,
     port: u16,

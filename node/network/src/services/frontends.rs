@@ -1,11 +1,9 @@
-//! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. This module
-//! does no I/O. A [`NodeProperties`] describes this node, and an address's [`Role`] says why the Service
-//! has the address.
+//! Finds a Service's *frontends*: the addresses and ports for which this node has DNAT rules. This
+//! module does no I/O.
 //!
-//! A load balancer has one of two modes. With `Mode::Pool`, its address comes from a pool, and
-//! every node has DNAT rules for that address. With `Mode::Nodes`, the Service's status lists
-//! nodes. Each of them serves the Service on the node's own addresses, on the ports that the
-//! control plane has granted to the Service.
+//! A LoadBalancer Service either has an address from a pool, which every node serves, or uses the
+//! nodes' own addresses (`Mode::Nodes`). In that mode, a node also serves the Service on its
+//! *unlisted* addresses: the private ones, such as 127.0.0.1, that its Node object does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,12 +20,11 @@ use super::rules::ruleset::Role;
 /// load balancer's addresses are kept in preference to external IPs.
 const MAX_DESTINATIONS: usize = 20_000;
 
-/// Returns the Service's addresses with their roles. There are none for a Service without a cluster
-/// IP of the family, or for the DNS Service, whose address is local to the node.
+/// Returns the Service's addresses, each with its role, such as cluster IP or external IP. There
+/// are none for a Service without a cluster IP of the family, or for the node's built-in DNS.
 ///
-/// The addresses are collected in this order, which is also their priority at the limit: the
-/// cluster IP, the load balancer's addresses, the external IPs, and the load balancer's *unlisted*
-/// addresses, which are addresses of this machine that its Node does not list.
+/// At the limit, addresses are kept in this order: the cluster IP, the load balancer's addresses,
+/// the external IPs, and the unlisted addresses.
 pub(super) fn addresses(
     service: &Service,
     machine: &NodeProperties,
@@ -85,8 +82,8 @@ fn balancer_addresses(service: &Service, machine: &NodeProperties) -> BalancerAd
         };
     }
     // Only a node itself knows which of its ports are free, so each node makes rules only for its
-    // own addresses. It does so only if the Service's status lists this node, and every port of the
-    // Service is both granted by the control plane and free on this node.
+    // own addresses. It serves either all of the Service's ports or none. The control plane must
+    // have granted each port to the Service.
     let is_in_status = machine.addresses.iter().any(|ip| status_ips.contains(ip));
     let mut granted = balancer::exclusive_ports(service);
     granted.extend(ingress_proxy_ports(service));
@@ -101,9 +98,8 @@ fn balancer_addresses(service: &Service, machine: &NodeProperties) -> BalancerAd
     }
 }
 
-/// Returns the ports that a Gateway's Service shares with the Ingresses (ADR 81), as listed in the
-/// message of its load balancer condition. The Service reserves these ports, but gets no DNAT rules
-/// for them, so connections reach the node's Ingress proxy directly.
+/// Returns the ports that a Gateway's Service shares with the Ingresses (ADR 81). They get no DNAT
+/// rules, so connections reach the node's Ingress proxy directly.
 pub(super) fn ingress_proxy_ports(service: &Service) -> BTreeSet<Port> {
     &balancer::shared_ports(service) - &balancer::exclusive_ports(service)
 }
@@ -145,9 +141,9 @@ fn unlisted_addresses(service: &Service, machine: &NodeProperties) -> Vec<IpAddr
     {
         return Vec::new();
     }
-    // A loopback address has two more conditions. The pod bridge must have an IPv4 address
-    // (`gateway`), which the rules put in place of 127.0.0.1 to route a packet. And the Service
-    // must not use the port on which the node's local proxy for the API servers listens (`api`).
+    // To route a packet for 127.0.0.1, the rules replace that address by the pod bridge's
+    // (`gateway`), so the bridge needs an IPv4 address. One port of 127.0.0.1 is taken by the
+    // node's proxy for the API servers (`api`).
     let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
         let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
         !is_public(ip)

@@ -34,9 +34,9 @@ pub struct NodeProperties {
     pub api_ports: BTreeSet<Port>,
     /// The addresses and ports that a Service's external IPs and load balancer must avoid.
     pub occupied: Occupied,
-    /// With WireGuard, some node IPs are not routed through the tunnel. For each node by name, this
-    /// maps such an IP to the address of that node's pod bridge. Traffic for an endpoint at the IP
-    /// is sent to the bridge address instead. The map is empty without WireGuard.
+    /// Maps a node's name and IP to the address of its pod bridge. It lists only the node IPs that
+    /// WireGuard does not tunnel. Traffic for an endpoint at such an IP is sent to the bridge.
+    /// The map is empty without WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,

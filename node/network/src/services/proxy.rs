@@ -43,8 +43,8 @@ impl<F: Firewall> ServiceProxy<F> {
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
         let mut old_tables = std::mem::take(&mut self.tables);
-        // Postpone nothing if a table must be rebuilt, because a postponed Service could be missing
-        // from the new table, and would lose its traffic.
+        // Costly changes may wait for a later sync, but not if a table must be rebuilt: a postponed
+        // Service could be missing from the new table, and would lose its traffic.
         let keeps_tables =
             !old_tables.is_empty() && old_tables.iter().all(|table| table.can_be_kept(machine));
         let postponed_services = if keeps_tables {

@@ -11,12 +11,11 @@ use k8s_openapi::api::core::v1::Service;
 use super::machine::NodeProperties;
 use super::rules::ruleset::Role;
 
-/// Whether an address is reserved, so that no Service gets rules for it. `role` says how the
-/// Service uses the address, for example as an external IP. It must not be `Role::Cluster`, the
-/// cluster IP.
+/// Whether an external IP or a load balancer's address is reserved, so that no Service gets rules
+/// for it. Do not call this for a cluster IP (`Role::Cluster`).
 pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &NodeProperties) -> bool {
-    // An external IP that is another machine's address gets rules only on that machine, because no
-    // other machine knows which of its ports are free.
+    // Only a machine itself knows which of its ports are free. So if its address is used as an
+    // external IP, the other machines add no rules for that address.
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
     machine.cluster_cidr.contains(ip)
         || machine.pod_ranges.is_some_and(|own| own.contains(ip))
@@ -41,13 +40,14 @@ pub(super) fn user_of(
         return None;
     }
     let is_this_machine = machine.has_address(ip);
+    // The port is on some machine of the cluster. A node port is on all of them.
     let is_any_machine =
         is_this_machine || role == Role::NodePort || machine.occupied.machines.contains(&ip);
     let is_other_services_node_port = || {
         machine.occupied.node_ports.contains(&port) && node_ports(service).all(|own| own != port)
     };
     let is_other_namespaces_pool_address = || {
-        // The set pairs each address from the load balancer pool with a namespace that has it.
+        // `pool_addresses` has (load balancer address, namespace) pairs. Check those with `ip`.
         let from = machine.occupied.pool_addresses.range((ip, String::new())..);
         let mut is_assigned = false;
         for (_, namespace) in from.take_while(|(address, _)| *address == ip) {

@@ -2,12 +2,10 @@
 //! Does no I/O.
 //!
 //! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
-//! objects. The `Catalog` has each Service's `Inputs`, which are the Service and its
-//! EndpointSlices: the current ones in `all`, and the previous ones of changed Services in
-//! `before`. `NodeProperties` has the properties of this node that the rules depend on.
+//! `Inputs`, which are the Service and its EndpointSlices.
 //!
-//! A Service lacks all rules if it is *refused*, because the rules of its namespace's Services
-//! would cost too much.
+//! The cost of a namespace's rules is limited. A Service that does not fit within that limit is
+//! *refused*, and gets no rules at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -104,7 +102,7 @@ impl Table {
         let is_first_advance = !self.has_advanced;
         self.has_advanced = true;
         let no_inputs = Inputs::default();
-        // Step 1.
+        // Step 1. `catalog.before` has the previous inputs of each Service that has changed.
         let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
         if is_first_advance || self.machine != *machine {
             keys.extend(self.affected_services(catalog, machine, is_first_advance));
@@ -128,8 +126,7 @@ impl Table {
             }
         };
         let old_inputs = |key: &Key| {
-            // The ledger already has the new state. If that has just changed, the old state is its
-            // opposite.
+            // The ledger has only the new state, so invert it if the refusal has just changed.
             let was_refused = ledger.is_refused(key) != refusal_changed.contains(key);
             if is_first_advance || was_refused {
                 &no_inputs
@@ -261,18 +258,16 @@ impl Table {
         is_first_advance: bool,
     ) -> Vec<Key> {
         let old = &self.machine;
-        // Three fields affect only some Services. `occupied` affects the Services that have
-        // addresses besides their cluster IPs. `bridge_addresses` and `unreachable_nodes` affect
-        // the Services that have an endpoint on one of the changed nodes. Any other field affects
-        // all Services. To detect a change in those others, compare `old` with a copy of `machine`
-        // in which the three fields have their old values.
-        let with_old_selective_fields = NodeProperties {
+        // Most fields of `machine` affect all Services. The three fields below affect only some, so
+        // they are left out of the comparison by giving them their old values.
+        let comparable = NodeProperties {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
             unreachable_nodes: old.unreachable_nodes.clone(),
             ..machine.clone()
         };
-        let affects_all = is_first_advance || *old != with_old_selective_fields;
+        let affects_all = is_first_advance || *old != comparable;
+        // These two fields affect only the Services that have an endpoint on a changed node.
         let paths_changed = old.bridge_addresses != machine.bridge_addresses
             || old.unreachable_nodes != machine.unreachable_nodes;
         let has_rerouted_endpoint = |inputs: &Inputs| {
@@ -283,6 +278,7 @@ impl Table {
                 })
         };
         let all = catalog.all.iter();
+        // `occupied` affects only the exposed Services, which have load balancer or external IPs.
         all.filter(|(_, inputs)| {
             affects_all || inputs.is_exposed() || has_rerouted_endpoint(inputs)
         })

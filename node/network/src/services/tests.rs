@@ -162,13 +162,13 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
 
 #[test]
 fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
-    // With WireGuard, an endpoint at a node's IP may have to be reached at that node's bridge
-    // address. Columns: the node that maps 192.0.2.2 to its bridge address 10.42.2.1, the
-    // endpoint's port, and the expected endpoint. The endpoint is on node `two`, so the mapping of
-    // `three` does not apply. Port 53 is dropped, because cluster DNS has that port of the bridge.
+    // The endpoint is 192.0.2.2 on node `two`. `node` is the node for which WireGuard requires that
+    // IP to be replaced by the bridge address 10.42.2.1.
     for (node, port, expected) in [
         ("two", 8080, "10.42.2.1 . 8080"),
+        // Another node's mapping does not apply.
         ("three", 8080, "192.0.2.2 . 8080"),
+        // The endpoint is dropped, because cluster DNS has port 53 of the bridge.
         ("two", 53, ""),
     ] {
         let mut endpoints = slice("a", &["192.0.2.2"]);
@@ -308,8 +308,7 @@ services: tcp . 10.43.0.5 . 80 goto pick/1"),
         ("default/kubernetes routes to the node's API load balancer", vec![api], "\
 pick/1: tcp . 10.43.0.5 . 443 . 0 10.43.0.10 . 6444
 services: tcp . 10.43.0.5 . 443 goto pick/1"),
-        // A local endpoint is added to `hairpins`, so that its connections to itself are
-        // masqueraded.
+        // `hairpins` lists local endpoints, whose connections to themselves are masqueraded.
         ("a node port with a local endpoint",
             vec![service("a", json!({"ports": node_port, "trafficDistribution": "PreferSameNode"})), slice("a", &["10.42.1.2", "10.42.2.2"])], "\
 hairpins: 10.42.1.2 . 10.42.1.2

@@ -2,10 +2,9 @@
 //! costly changes do not delay other namespaces. It does no I/O.
 //!
 //! A namespace is *small* if its pending changes cost at most `TURN_LIMIT`, and otherwise *large*.
-//! Every transaction has the changes of all small namespaces. The large namespaces take *turns* in
-//! round-robin order: a transaction has changes of at most one large namespace, up to `TURN_LIMIT`.
-//! If a small namespace has pending changes after a turn, the next transaction includes no turn, so
-//! that it is quick.
+//! Every transaction has the changes of all small namespaces. Large namespaces take *turns*: one of
+//! them adds its changes, up to `TURN_LIMIT`. After a turn, any waiting small namespaces get one
+//! quick transaction to themselves.
 //!
 //! For example, the namespace `a` has two changes that each exceed the limit, and `b` has one:
 //!

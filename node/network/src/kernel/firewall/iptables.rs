@@ -271,8 +271,8 @@ fn ends_chain(listing: &str, rule: &str) -> bool {
     target == "RETURN" || target.contains("-after-logging-") || drops(listing, target, MAX_DEPTH)
 }
 
-/// Whether `target` drops every packet that it does not accept, following up to `depth` jumps. A
-/// chain does so if it reaches an unconditional drop, and its earlier rules only accept or log.
+/// Whether `target` is a catch-all drop: `DROP`, `REJECT`, or a chain that only accepts or logs
+/// before it reaches such a drop. At most `depth` nested jumps are followed.
 fn drops(listing: &str, target: &str, depth: usize) -> bool {
     if matches!(target, "DROP" | "REJECT") {
         return true;
@@ -289,8 +289,8 @@ fn drops(listing: &str, target: &str, depth: usize) -> bool {
         }
         let drops_nothing = matches!(target_of(rule), None | Some("ACCEPT" | "LOG" | "NFLOG"));
         if !drops_nothing {
-            // This rule drops or diverts some packets. Caravel's jump must come after the jump to
-            // `target`, or pods would bypass this rule.
+            // This rule drops or diverts only some packets, and pods must not bypass it. So
+            // `target` does not count as a catch-all, and Caravel's jump comes after it.
             return false;
         }
     }

@@ -1,7 +1,6 @@
 //! Reads links, addresses, routes, rules and neighbours from the kernel.
 //!
-//! [`Links`] is a netlink socket in one network namespace. A *dump* is a netlink request that lists
-//! all objects of one type. `doing` adds the name of the operation to an error.
+//! [`Links`] is a netlink socket in one network namespace.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -48,8 +47,8 @@ pub(super) async fn link(request: LinkGetRequest) -> Result<Option<LinkMessage>,
     }
 }
 
-/// Collects a dump, and repeats the dump if it is interrupted by a change, such as a new pod's
-/// link.
+/// Collects a *dump*, netlink's list of all objects of one type. Starts again if a change, such as
+/// a new pod's link, interrupts the dump.
 pub(super) async fn list<T, S>(dump: impl Fn() -> S) -> Result<Vec<T>, Error>
 where
     S: Stream<Item = Result<T, Error>>,

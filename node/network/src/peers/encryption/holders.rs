@@ -11,13 +11,12 @@ use crate::peers::routes::PeerNode;
 
 /// The name of the node that holds each IP.
 pub type Holders = BTreeMap<IpAddr, String>;
-/// Maps each node's name to the UDP endpoints at which the most recent answer to a probe came from
-/// that node.
+/// For each node's name, the UDP endpoints at which that node was the last to answer a probe.
 pub type Answers = BTreeMap<String, BTreeSet<SocketAddr>>;
 
-/// Computes the new holders. A holder keeps an IP for as long as it reports that IP, unless another
-/// node that reports the IP answers there. The holder keeps it even without a WireGuard key or a
-/// working path, so that traffic never falls back to clear text.
+/// Computes the new holders. A holder loses an IP only if it stops reporting the IP, or if another
+/// node that reports the IP answers there. Losing its WireGuard key or its path is not enough,
+/// because traffic must never fall back to clear text.
 ///
 /// A malicious node could answer at another node's IP, through a NodePort that forwards from there
 /// to the malicious node. So if several nodes report one IP, only answers on WireGuard's `port`

@@ -22,10 +22,9 @@ pub struct Users {
     pub balancer: Option<u32>,
 }
 
-/// Returns rules to add to `table`, the table that drops unencrypted pod traffic. `allowed_links`
-/// is the nftables set of links on which clear text is allowed. The table already has the chain
-/// `leaving`, and the sets `nodes-ip` and `nodes-ip6` with the nodes' IPs. The mark `0x4000` is set
-/// by the Service rules, on packets that are to be masqueraded.
+/// Returns rules to add to `table`, the table that drops unencrypted pod traffic. The table already
+/// has the chain `leaving`, and the sets `nodes-ip` and `nodes-ip6` with the nodes' IPs.
+/// `allowed_links` is the nftables set of links on which clear text is allowed.
 ///
 /// A packet for a node's IP passes these chains:
 ///
@@ -41,6 +40,7 @@ pub struct Users {
 pub(super) fn rules(table: &str, cluster: Cidrs, allowed_links: &str, users: Users) -> String {
     let mark = format!("meta mark set meta mark or {MARK:#x}");
     let is_marked = format!("meta mark & {MARK:#x} != 0");
+    // The Service rules set the mark `0x4000` on packets that are to be masqueraded.
     let mut script = format!(
         "\
 add chain {table} steer

@@ -35,8 +35,8 @@ const HINT_WEIGHT: u32 = 2;
 /// Further hints about the same peer are ignored for this many rounds, so that a hint does not
 /// circulate forever.
 const HINT_COOLDOWN_ROUNDS: u64 = 8;
-/// The most hints that are accepted from one peer in a burst, and the most that are forwarded in a
-/// burst. A failed rack causes such a burst.
+/// The size of a burst of hints, such as a failed rack causes. It limits both the hints that are
+/// accepted from one peer, and the hints that this node forwards.
 const MAX_HINT_BURST: usize = 64;
 /// The sustained number of hints per round that are accepted from one peer. An honest peer stays
 /// below this rate.
@@ -107,23 +107,20 @@ struct Peer {
     unanswered: u32,
     /// The first round in which a hint about this peer is accepted or sent again.
     next_hint_round: u64,
-    /// The counter for the rate limit on this peer's hints: see `try_spend_hint_allowance`.
-    spent_hint_allowance: u64,
+    /// The tokens that this peer has spent on hints or has let lapse, since the first round.
+    spent_hint_tokens: u64,
 }
 
 impl Peer {
-    /// Counts a hint from this peer, and returns false if it exceeds the rate limit. The
-    /// `allowance` rises by `HINTS_PER_SENDER` in each round, and the peer's counter rises by one
-    /// with each hint. A hint is refused while the counter is `MAX_HINT_BURST` ahead of the
-    /// allowance.
-    fn try_spend_hint_allowance(&mut self, current_round: u64) -> bool {
-        let allowance = current_round * HINTS_PER_SENDER;
-        if self.spent_hint_allowance >= allowance + MAX_HINT_BURST as u64 {
+    /// Counts a hint from this peer, and returns false if it exceeds the rate limit. The limit is a
+    /// token bucket that holds `MAX_HINT_BURST` tokens, and gains `HINTS_PER_SENDER` in each round.
+    fn try_spend_hint_token(&mut self, current_round: u64) -> bool {
+        let earned_tokens = current_round * HINTS_PER_SENDER;
+        if self.spent_hint_tokens >= earned_tokens + MAX_HINT_BURST as u64 {
             return false;
         }
-        // A counter that has fallen behind is first raised to the allowance. Otherwise a peer that
-        // was quiet for long could send a burst of more than `MAX_HINT_BURST`.
-        self.spent_hint_allowance = self.spent_hint_allowance.max(allowance) + 1;
+        // Tokens that do not fit in the bucket lapse, so a quiet peer cannot save them up.
+        self.spent_hint_tokens = self.spent_hint_tokens.max(earned_tokens) + 1;
         true
     }
 
@@ -249,7 +246,7 @@ impl Detector {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
         };
-        let is_within_rate_limit = sender.try_spend_hint_allowance(self.current_round);
+        let is_within_rate_limit = sender.try_spend_hint_token(self.current_round);
         if !is_within_rate_limit {
             return Vec::new();
         }
@@ -265,9 +262,8 @@ impl Detector {
             not_probed.insert(self.current_round);
             peer.unanswered = HINT_WEIGHT;
         }
-        // A flood of false hints can use up the budget, so that a true hint is not forwarded. The
-        // neighbours still learn of the failure: this node now probes `suspect`, and sends a hint
-        // of its own, which needs no budget, if the probes go unanswered.
+        // Dropping a true hint here only delays the news. This node now probes `suspect`, and if no
+        // answer comes, it sends a hint of its own, which needs no budget.
         if self.forwarding_budget == 0 {
             return Vec::new();
         }

@@ -1,13 +1,12 @@
-//! Schedules the actions on the TCP connections to and from the pods of an unreachable node. This
-//! module does no I/O.
+//! Decides when to redirect or reset the TCP connections to and from the pods of an unreachable
+//! node. This module does no I/O.
 //!
-//! An *outage* begins when a node stops answering this node's probes. A *sample* reads the packet
-//! counters of all connections from conntrack, and a connection is *silent* if the samples show no
-//! packets from the unreachable node. [`Action`] describes the steps:
+//! An outage begins when a node stops answering this node's probes. These [`Action`]s follow:
 //!
-//! - From the start, connections are sampled, and the connections that are still in their handshake
-//!   are redirected to another endpoint.
-//! - After 8 s, silent connections are reset.
+//! - From the start, conntrack's packet counters are sampled, to find the connections that get no
+//!   packets from the node. After 8 s, these *silent* connections are reset.
+//! - Once the Service rules have changed, connections that are still in their handshake are
+//!   redirected to another endpoint.
 //! - If the node returns, its pods may have lost their connections. After 5 s and after 30 s, the
 //!   clients are made to send a segment, so that they find out.
 
@@ -164,9 +163,8 @@ impl Outages {
 
     /// Returns the work that is due, and records it as done.
     ///
-    /// A redirected SYN could pick the unreachable node again until the Service rules avoid that
-    /// node. So a redirect becomes pending only when the rules change, during the first
-    /// `REDIRECT_FOR` of an outage. A pending redirect is planned together with the next sample.
+    /// A redirect is due only after the Service rules have changed, because with the old rules a
+    /// SYN could pick the unreachable node again. The redirect then waits for the next sample.
     fn take_due(
         &mut self,
         unreachable: &BTreeSet<String>,

@@ -63,14 +63,8 @@ impl Connections {
         self.outages.period(Instant::now())
     }
 
-    /// Performs the actions that are due: it redirects, resets or verifies connections. The Service
-    /// rules must already avoid the unreachable nodes. `has_new_rules` says whether those rules
-    /// have just changed.
-    ///
-    /// - `redirect` sends the connections that are still in their handshake to another endpoint.
-    /// - `sample` reads the packet counters, `to_reset` selects the connections that get no
-    ///   packets, and `reset` performs the three steps of a reset on those.
-    /// - `verify` tests the connections with a node that has returned.
+    /// Redirects, resets or verifies the connections for which that is due. The Service rules must
+    /// already avoid the unreachable nodes. `has_new_rules` says whether they have just changed.
     pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
         let unreachable = &cluster.machine.unreachable_nodes;
         let plan = self.outages.plan(
@@ -83,16 +77,18 @@ impl Connections {
         for (&action, nodes) in &plan {
             let lost_pods = || LostPods::new(nodes, cluster.catalog, cluster.machine);
             let result = match action {
+                // Send the connections that are still in their handshake to another endpoint.
                 Action::Redirect => redirect(&lost_pods()),
+                // Read the packet counters, and reset the connections that get no packets.
                 Action::Sample => self.sample(&lost_pods(), nodes).and_then(|sample| {
                     let connections = to_reset(&sample, &plan, cluster);
                     released.alive = sample.alive;
                     released.has_changed_table = !connections.is_empty();
                     reset(&connections)
                 }),
-                // The resets need the sample, so the arm for `Action::Sample` has already performed
-                // them.
+                // These are always planned with `Sample`, whose arm performs them.
                 Action::Reset | Action::ResetAll => Ok(()),
+                // Test the connections with a node that has returned.
                 Action::Verify => verify(&lost_pods()),
             };
             if let Err(error) = result {
@@ -127,9 +123,8 @@ fn to_reset(
         plan.get(&action)
             .is_some_and(|nodes| nodes.contains_key(node))
     };
-    // `Reset` applies to the `silent` connections: no pod on their unreachable node has sent a
-    // packet for a while. `ResetAll` is for a deleted Node, and applies to the `idle` connections,
-    // which have merely had no packet since the previous sample.
+    // `Reset` is cautious: it takes a connection only if the whole node has been `silent` for a
+    // while. `ResetAll` is for a deleted Node, and takes any that was `idle` since the last sample.
     let mut due = Vec::new();
     for (action, flows) in [
         (Action::Reset, &sample.silent),
@@ -208,9 +203,8 @@ fn rejection(survivors: &[Tuple]) -> RuleDiff {
     let destinations = BTreeSet::from_iter(survivors.iter().map(|tuple| tuple.destination.ip()));
     let mut script = String::new();
     for ip in destinations {
-        // The set's elements expire, and adding an existing element does not renew its timeout. So
-        // the element is deleted and added anew. Deleting a missing element would fail, which the
-        // first `add` prevents.
+        // Only deleting and re-adding an element renews its timeout. The first `add` keeps the
+        // `delete` from failing if the element is missing.
         for verb in ["add", "delete", "add"] {
             script += &format!(
                 "{verb} element {} caravel lost {{ {ip} }}\n",

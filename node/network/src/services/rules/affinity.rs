@@ -1,19 +1,18 @@
 //! Client IP session affinity, without a chain or a set per endpoint or port (ADR 43). This
 //! module does no I/O.
 //!
-//! A connection takes two lookups. A *destination* is a protocol, address and port of a Service. A
-//! map per namespace remembers an endpoint IP for each client and destination. The map `sticky`
-//! turns the destination and that IP into the endpoint's address and port, for as long as the
-//! endpoint exists. If either lookup fails, the chain `draw` picks a random endpoint.
+//! A connection to a *destination* (a Service's protocol, address and port) takes two lookups. The
+//! first finds the endpoint IP that the client used before. The second finds that endpoint's port,
+//! and fails if the endpoint was removed. If either fails, the chain `draw` picks a random
+//! endpoint.
 //!
 //! ```text
 //! @affinity/NAMESPACE   client . tcp . 10.43.0.5 . 80      : 10.42.2.2
 //! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
 //! ```
 //!
-//! Destinations share chains. Those with the same [`Picker`] share the `draw` chain. A picker is
-//! the number of endpoints, and whether the destination is a node port or has the policy `Local`.
-//! Those with the same [`Sticky`] (namespace, timeout and picker) share the chain of the lookups.
+//! Destinations share a `draw` chain if they have the same [`Picker`]: the number of endpoints, and
+//! whether the destination is a node port or has the traffic policy `Local`.
 
 use std::collections::BTreeSet;
 
@@ -98,6 +97,8 @@ pub(crate) fn declare_draw(rules: &mut RuleSet, picker: Picker, family: Family) 
     rules.chains.insert(name, vec![rule]);
 }
 
+// A `Sticky` identifies the chain that does the two lookups. Destinations share that chain if they
+// have the same namespace, affinity timeout and `Picker`.
 impl Sticky {
     fn name(&self) -> String {
         format!(
@@ -108,7 +109,7 @@ impl Sticky {
         )
     }
 
-    /// Declares the chain that does the two lookups.
+    /// Declares the chain.
     ///
     /// nft cannot use the result of one lookup in the key of another, so the first lookup writes
     /// the IP into the packet's destination address, and the second reads it from there. Conntrack
@@ -149,9 +150,8 @@ impl Sticky {
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
     /// `endpoints` must not be empty.
     ///
-    /// `avoided` are the endpoints on unreachable nodes. If one were removed from `sticky`, its
-    /// clients would be moved to another endpoint for good. So its IP stays in `sticky`, and maps
-    /// to a substitute. Its clients then return to it once its node is reachable.
+    /// `avoided` are the endpoints on unreachable nodes. Their clients should return to them after
+    /// the outage, so their IPs stay in the map `sticky`, and map to substitutes meanwhile.
     pub fn add(
         self,
         rules: &mut RuleSet,

@@ -52,10 +52,9 @@ pub(crate) fn base(machine: &NodeProperties, family: Family) -> String {
     } else {
         String::new()
     };
-    // The set `lost` has the addresses on unreachable nodes whose connections are being reset. This
-    // expression matches a packet of such a connection, and the chain `refuse` rejects the packet
-    // with a TCP reset. The packet must skip DNAT: with bridge netfilter, the reset would not be
-    // translated back, and the client would ignore the reset.
+    // Connections to unreachable nodes, whose addresses are in the set `lost`, get a TCP reset from
+    // the chain `refuse`. Their packets must skip DNAT: with bridge netfilter, the reset would not
+    // be translated back, and the client would ignore it.
     let is_lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
@@ -129,10 +128,9 @@ add chain {t} localout {{ type filter hook output priority filter - 10; policy a
 add rule {t} localout ct state new jump refuse
 "
     );
-    // Host ports on loopback need `route_localnet` on the bridge. That setting disables the
-    // kernel's check for loopback addresses in packets from other links, so the chain `martians`
-    // drops such packets.
-    // A connection from loopback to a pod is also masqueraded, so that the pod can reply.
+    // Host ports on loopback need two things. A connection from loopback to a pod is masqueraded,
+    // so that the pod can reply. And `martians` drops packets from other links with loopback
+    // addresses, which the kernel accepts because the bridge has `route_localnet`.
     if family == Family::V4 {
         base += &format!(
             "\

@@ -12,9 +12,7 @@ use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 use crate::nftables::syntax::Syntax as _;
 use crate::services::machine::NodeProperties;
 
-/// Returns the base chains that rewrite the port, and rules for the Services' chain `dispatch`.
-/// The rules in `dispatch` translate the pod bridge's address (`gateway`) to the DNS address,
-/// because the Service `kube-dns` lists the bridge's address as this node's endpoint.
+/// Returns the chains that rewrite the port, and DNAT rules for the Services' chain `dispatch`.
 pub(crate) fn rules(machine: &NodeProperties, family: Family) -> String {
     let dns = machine.dns_ip;
     if !machine.serves_dns || !family.has(dns) {
@@ -33,6 +31,8 @@ add chain {table} dns-out {{ type filter hook output priority raw - 10; policy a
         ("tcp", DNS_PORT, machine.dns_ports.dns),
         ("tcp", DNS_METRICS_PORT, machine.dns_ports.metrics),
     ] {
+        // The Service `kube-dns` lists the pod bridge's address (`gateway`) as this node's
+        // endpoint, so forward that address to the DNS address.
         if let Some(gateway) = machine.gateway(family) {
             rules += &format!(
                 "add rule {table} dispatch {ip} daddr {gateway} {protocol} dport {client_port} dnat to {dns}\n"

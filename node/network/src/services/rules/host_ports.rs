@@ -50,11 +50,11 @@ pub(crate) fn compile(ports: &[HostPort], machine: &NodeProperties, family: Fami
                 format!("goto {chain}"),
             );
         }
-        // A port without a `hostIP` also gets an entry for 127.0.0.1 in `hostports`, because
-        // `anyhostports` does not apply to loopback. A loopback entry has two limits. Only IPv4 can
-        // be routed from loopback to a pod. And the entry must not take `machine.api`, the port of
-        // the node's load balancer for the API servers.
+        // `anyhostports` does not apply to loopback, so a port without a `hostIP` also needs an
+        // entry for 127.0.0.1 in `hostports`.
         let ip = host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        // From loopback, only IPv4 can be routed to a pod. A pod must also not take the loopback
+        // port of the node's load balancer for the API servers.
         if !ip.is_loopback() || family == Family::V4 && number != machine.api.port() {
             rules.element(
                 "hostports",

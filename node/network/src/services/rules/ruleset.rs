@@ -57,7 +57,7 @@ pub(crate) struct Sticky {
 pub(crate) enum Shared {
     Picker(Picker),
     Sticky(Sticky),
-    /// The chain and map that pick the endpoint for a new client of a `Sticky` chain.
+    /// Like `Picker`, but for session affinity: picks the endpoint IP for a new client.
     Draw(Picker),
     /// The map in which a namespace's Services remember their clients.
     Affinity(String),

@@ -97,8 +97,8 @@ fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
     const DENIED: bool = false;
     const REPORTED: bool = true;
     const SILENT: bool = false;
-    // Columns: the address, the port, their fate as an external IP, their fate as a load balancer's
-    // address, and whether this node reports a conflict about the external IP.
+    // Columns: the address and the port, whether they are served as an external IP, whether as a
+    // load balancer's address, and whether this node reports a conflict about the external IP.
     #[rustfmt::skip] // a table
     let cases = [
         // A reserved port is free on an address that belongs to no node.
@@ -320,7 +320,7 @@ fn a_small_service_change_is_synced_ahead_of_queued_large_changes() {
         assert!(proxy.has_backlog());
         match small {
             Some(id) => put_service(&mut proxy, "c/small", service_with_ranges(id, 0)),
-            // Deleting a Service that does not exist changes no rule.
+            // An event that changes nothing must not count as a small change.
             None => proxy
                 .catalog
                 .set_service(ObjectName::new("c", "absent"), None),

@@ -52,10 +52,11 @@ fn lost_pods() -> LostPods {
     }
 }
 
-/// Shows `flows` to `traffic` as one pass over conntrack's table, and returns the findings. A flow
-/// is `idle` if its lost pod has sent nothing since the previous sample. It is `silent`, and may be
-/// reset, unless a packet from a lost pod was seen in the last 130 s. The first sample only records
-/// the counters, so a flow that gets no further packet is silent from the second sample on.
+/// Shows `flows` to `traffic` as one pass over conntrack's table. The first sample only records the
+/// packet counters. Later samples classify the flows:
+///
+/// - `idle`: the flow's lost pod has sent nothing since the previous sample.
+/// - `silent`: no packet from any lost pod was seen in the last 130 s, so the flow may be reset.
 fn take_sample(traffic: &mut Traffic, time: Duration, flows: &[TcpFlow]) -> Sample {
     let mut sample = Sample {
         time,
@@ -185,9 +186,8 @@ fn a_reused_port_says_nothing_about_the_lost_node() {
         is_assured: false,
         ..old
     };
-    // After the first sample, a new connection reuses the client port of `old`. It either streams
-    // from another node, or never gets a reply. If its counter were taken for that of `old`, the
-    // change would look like packets from `two`, and `bystander` would not be silent.
+    // After the first sample, a new connection reuses the client port of `old`. Its counter must
+    // not be mistaken for packets from `two`, so `bystander` must stay silent.
     for (new, received_per_sample) in [(elsewhere, 2), (unanswered, 0)] {
         let mut traffic = Traffic::default();
         let mut sample = Sample::default();

@@ -9,8 +9,8 @@
 //! reachable endpoint:
 //!
 //! ```text
-//! a connection to X through A    is kept     X is in `last`
-//! a connection to X through B    is reset    B's cluster IP and X are in `replaceable`
+//! a connection to X through A    is kept     X is A's last endpoint
+//! a connection to X through B    is reset    B has another endpoint
 //! a direct connection to X       is kept     its client may have found X through A
 //! ```
 
@@ -83,8 +83,8 @@ impl LastEndpoints {
                 }
             }
             for (server, endpoint) in listed_servers {
-                // If the server is on this node, the client is on the unreachable node. The client
-                // cannot reach this node either, so it needs an endpoint on another node.
+                // Find the endpoints that the client could use instead. A local server's client is
+                // on the unreachable node, and so cannot use any endpoint on this node.
                 let candidates = if is_local(endpoint) {
                     &remote
                 } else {
@@ -103,9 +103,8 @@ impl LastEndpoints {
         found
     }
 
-    /// Whether the connection's server is its client's last endpoint. If the client did not connect
-    /// to a cluster IP, the connection's Service is unknown. The result is then true if the server
-    /// is the last endpoint of any Service.
+    /// Whether the connection's server is its client's last endpoint. For a direct connection,
+    /// whose Service is unknown, it is enough that the server is the last endpoint of any Service.
     pub fn contains(&self, flow: &TcpFlow) -> bool {
         let server = flow.reply.source.ip();
         let dialed = flow.original.destination.ip();

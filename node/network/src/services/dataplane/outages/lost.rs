@@ -23,9 +23,8 @@ use crate::services::{Catalog, NodeProperties};
 pub(in crate::services) struct LostEnd {
     pub node: Arc<str>,
     pub is_server: bool,
-    /// Whether a packet from this end shows that the node's other pods can be reached too. It is
-    /// false only for a `hostNetwork` pod on the built-in network. That pod's packets take another
-    /// path than those of ordinary pods, so they may arrive while the pod network is broken.
+    /// Whether a packet from this end proves that the node's other pods can be reached too. On the
+    /// built-in network, it is false for a `hostNetwork` pod, whose packets take another path.
     pub shows_pod_network_works: bool,
 }
 
@@ -122,9 +121,9 @@ fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr),
                 let end = LostEnd {
                     node: node_name.as_str().into(),
                     is_server: true,
-                    // A node with pod ranges is on the built-in network. `LostPods::end` finds its
-                    // ordinary pods by range first, and so uses this entry only for a `hostNetwork`
-                    // pod. A node without ranges uses a CNI plugin, where every endpoint counts.
+                    // A node without pod ranges uses a CNI plugin. On other nodes, only
+                    // `hostNetwork` pods use this entry, because `LostPods::end` tries the ranges
+                    // first.
                     shows_pod_network_works: pod_ranges.is_empty(),
                 };
                 Some(((cluster_ip, endpoint_ip), end))

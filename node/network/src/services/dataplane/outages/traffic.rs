@@ -1,14 +1,12 @@
 //! Tracks the packet counters of TCP connections to and from pods on unreachable nodes, to find the
 //! connections that may be reset. This module does no I/O.
 //!
-//! A *sample* is one pass over the conntrack table. The first sample of a node's outage is the
-//! node's *baseline*. Later samples show which connections are silent, and which nodes are alive
-//! after all. A connection's *lost* end is the one on the unreachable node.
+//! A *sample* is one pass over the conntrack table. The first sample of a node's outage is its
+//! *baseline*, with which later samples are compared. The comparison can show two things:
 //!
-//! Any packet from a node keeps the node's connections from being reset for a while. But a packet
-//! does not show that the node can be reached: if only the direction towards the node is cut, the
-//! node's retransmissions still arrive. A node counts as *alive* only after a new handshake, or if
-//! one connection has packets in more consecutive samples than retransmissions could explain.
+//! - The node still sends packets. Its connections are then not reset for a while.
+//! - The node is *alive*: packets pass in both directions. That takes a new handshake or a steady
+//!   stream of packets, because a node that receives nothing still sends a few retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -26,6 +24,7 @@ const ALIVE_STREAK: u8 = 5;
 const RESET_HOLD_OFF: Duration = Duration::from_secs(130);
 
 struct TrackedFlow {
+    /// The connection's *lost end*, which is the one on the unreachable node.
     end: LostEnd,
     /// The number of packets from the lost end at the last sample, or `None` if the kernel does not
     /// count them.
@@ -72,9 +71,8 @@ pub(in crate::services) struct Sample {
     pub time: Duration,
     /// The nodes with which packets pass in both directions.
     pub alive: BTreeSet<String>,
-    /// The open connections that may be reset: neither their lost end nor another pod on the same
-    /// node has sent a packet in the last [`RESET_HOLD_OFF`]. Packets from before the baseline do
-    /// not count.
+    /// The open connections that may be reset, because no pod on their unreachable node has been
+    /// heard for [`RESET_HOLD_OFF`]. Packets from before the baseline do not count.
     pub silent: Vec<(TcpFlow, LostEnd)>,
     /// The open connections on which no packet has been counted since the previous sample. They
     /// include those in `silent`, which have been quiet for longer.
