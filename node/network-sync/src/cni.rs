@@ -55,9 +55,8 @@ impl Cni {
         blocking(|| ipam::stored(&self.settings.address_dir(), uid))
     }
 
-    /// Reads the network configuration, which a plugin's installer may change at any time. If a
-    /// plugin replaces the built-in network, this is the first file by name that does not use the
-    /// built-in network. If plugins are chained after it, this is the first file that does.
+    /// Reads the CNI configuration for this node's mode: a plugin's own network, or plugins chained
+    /// after the built-in one. A plugin's installer may change the files at any time.
     pub fn load(&self) -> Result<Network, ConfigError> {
         let directory = &self.settings.cni.plugins.conf_dir;
         blocking(|| {

@@ -148,8 +148,7 @@ impl Readiness {
                 }
             }
             drop(stall_guard);
-            // Wait for the next round. A change of the firewall or the bridge makes a probe due.
-            // The timer skips that with `continue`, so a recent successful probe still counts.
+            // Wait for the next round. If the firewall or the bridge changes, probe again.
             tokio::select! {
                 () = sleep(delay) => continue,
                 () = netlink.changed() => sleep(DEBOUNCE).await,
@@ -193,8 +192,7 @@ impl Readiness {
         tracing::debug!(?fault, "the probe of the pod network failed");
         let (total_count, total_duration) = failures.all.add_failure();
         let delay = RETRY.delay(total_count);
-        // The delay above grows with failures of any kind. A `Blocked` fault, however, is judged
-        // only by the unbroken run of `Blocked` faults, so any other fault resets that run.
+        // Blame the firewall only after several `Blocked` faults in a row.
         let (count, duration) = if matches!(fault, Fault::Blocked(_)) {
             failures.blocked.add_failure()
         } else {

@@ -4,13 +4,8 @@
 //! This code never replaces the routes or rules from the daemon's previous run, whose pods may
 //! still be running.
 //!
-//! The two types here work together:
-//!
-//! 1. The agent calls [`Standalone::serve`] with the saved settings.
-//! 2. That wakes `StandaloneNetwork::run`, which takes the lock `kernel`, and reconciles the
-//!    network until the node is registered.
-//! 3. `serve` waits for that lock, so the regular network loops start only after the last
-//!    reconcile.
+//! The agent calls [`Standalone::serve`] with the saved settings. That wakes
+//! `StandaloneNetwork::run`, which reconciles the network until the node is registered.
 
 pub(crate) mod saved;
 

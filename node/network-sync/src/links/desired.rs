@@ -75,9 +75,8 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         .iter()
         .filter(|node| node.metadata.name.as_deref() != Some(own))
         .collect();
-    // If the pod ranges of two nodes overlap, the node that had its range first wins. When the API
-    // server admits an overlapping range, it records that order on the Node as a *rank*. Nodes of
-    // equal rank are ordered by age.
+    // If the pod ranges of two nodes overlap, the node that had its range first wins. The API
+    // server records that order on each Node as a *rank*. Equal ranks are ordered by age.
     others.sort_by_key(|node| {
         (
             pod_range_rank(node),
@@ -104,6 +103,7 @@ mod tests {
 
     #[test]
     fn peers_are_ordered_by_rank_and_then_by_age() {
+        // The /25 belongs to the oldest node, but has rank 1. The other two have rank 0.
         let stored = include_str!("../../../../tests/upgrade/pod-cidr-rank/nodes.json");
         let nodes: Vec<Node> = serde_json::from_str(stored).unwrap();
         let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));

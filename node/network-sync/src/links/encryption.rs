@@ -8,10 +8,9 @@
 //! cluster's setting removes that directory. So a node that cannot read the setting, as in an
 //! outage of the API servers, keeps encrypting.
 //!
-//! The *holder* of a node IP is the node that has proved to own it, by answering a WireGuard ping
-//! at that address. Pods' traffic to such an IP is routed through WireGuard to its holder, and the
-//! guard drops that traffic on any other link. After a reboot no ping has been answered yet, but
-//! the guard must already cover those IPs. So the holders are saved on disk.
+//! A node becomes the *holder* of its IP by answering a WireGuard ping at that address. From then
+//! on, pods reach that IP only through WireGuard. The holders are saved on disk, so that the guard
+//! covers their IPs right after a reboot, before any ping is answered.
 
 mod files;
 pub(crate) mod paths;

@@ -88,6 +88,7 @@ mod tests {
         #[rustfmt::skip] // a table
         let steps = [
             (0, Some(Avoided), ""),
+            // The peer responds, so the minute starts again at second 70.
             (50, None, ""),
             (70, Some(Avoided), ""),
             (120, Some(Avoided), ""),

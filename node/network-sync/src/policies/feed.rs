@@ -74,9 +74,8 @@ impl Feed {
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             };
-            // Call `lacks_policies` even if the error is not 403 or 404, because the request has a
-            // side effect: if this server is down, its failure makes the client switch to another
-            // server.
+            // Call `lacks_policies` after any error: if this server is down, the failure of that
+            // request makes the client switch to another server.
             let is_resource_missing = lacks_policies(&self.api).await;
             if is_resource_missing && error.is_forbidden_or_not_found() {
                 // The server's release has no NetworkPolicy. If no server has sent a snapshot yet,

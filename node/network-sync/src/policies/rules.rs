@@ -45,8 +45,7 @@ const CHECK_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct PolicyRules {
     pub settings: Arc<Settings>,
-    /// The policies that the node has received, and the place where this loop publishes which of
-    /// them are in force.
+    /// The input (`received`) and the output (`in_force`) of this loop.
     pub policies: Policies,
     pub pods: Pods,
     /// The pod addresses that a CNI plugin has assigned, if one is used.
@@ -67,17 +66,17 @@ pub(crate) struct PolicyRules {
 /// The inputs of a sync that left no namespace stale. Syncing them again would change nothing.
 struct SyncedInputs {
     objects: Arc<ClusterObjects>,
-    machine: LocalNode,
+    local_node: LocalNode,
 }
 
 impl SyncedInputs {
-    fn is_same(&self, objects: &Arc<ClusterObjects>, machine: &LocalNode) -> bool {
-        Arc::ptr_eq(&self.objects, objects) && self.machine == *machine
+    fn is_same(&self, objects: &Arc<ClusterObjects>, local_node: &LocalNode) -> bool {
+        Arc::ptr_eq(&self.objects, objects) && self.local_node == *local_node
     }
 }
 
-/// Each namespace has a *budget*, which limits the cost of its rules. A policy that does not fit
-/// into the budget allows no traffic. This holds the reports about such policies.
+/// Tracks the reports about policies that are *over budget*: their rules would exceed the size
+/// limit of their namespace, so they allow no traffic.
 #[derive(Default)]
 struct BudgetReports {
     node_warning: UnservedObjectsWarning,
@@ -112,15 +111,15 @@ impl PolicyRules {
             let has_policies = objects
                 .as_ref()
                 .is_some_and(|objects| !objects.policies.is_empty());
-            if let Some(machine) = self.describe_machine(has_policies).await {
+            if let Some(local_node) = self.describe_local_node(has_policies).await {
                 // Sync once the policies have arrived, unless these inputs are already synced.
                 if let Some(objects) = objects
                     && !last_synced
                         .as_ref()
-                        .is_some_and(|last| last.is_same(&objects, &machine))
+                        .is_some_and(|last| last.is_same(&objects, &local_node))
                 {
                     let result;
-                    (enforcer, result) = sync(enforcer, objects.clone(), machine.clone()).await;
+                    (enforcer, result) = sync(enforcer, objects.clone(), local_node.clone()).await;
                     match result {
                         Ok(has_changed_tables) => {
                             if has_changed_tables {
@@ -134,7 +133,7 @@ impl PolicyRules {
                     let is_complete = error.is_none() && enforcer.stale().is_empty();
                     last_synced = is_complete.then(|| SyncedInputs {
                         objects,
-                        machine: machine.clone(),
+                        local_node: local_node.clone(),
                     });
                 }
                 self.report_failure(&mut warnings, error.as_deref());
@@ -144,7 +143,7 @@ impl PolicyRules {
                     self.policies.request_sync();
                 }
                 match &error {
-                    None => self.publish_coverage(&machine, &stale, revision, has_policies),
+                    None => self.publish_coverage(&local_node, &stale, revision, has_policies),
                     Some(cause) => self.publish_error(cause),
                 }
             }
@@ -172,7 +171,7 @@ impl PolicyRules {
 
     /// Returns the properties of this node that the rules depend on, or `None` until its pod ranges
     /// and its pods are known.
-    async fn describe_machine(&self, has_policies: bool) -> Option<LocalNode> {
+    async fn describe_local_node(&self, has_policies: bool) -> Option<LocalNode> {
         let builtin_network = self.network.borrow().clone();
         let cluster = self.settings.cluster_cidr;
         let is_builtin = !self.settings.has_plugin_network();
@@ -181,7 +180,7 @@ impl PolicyRules {
         } else {
             cluster
         };
-        let mut machine = LocalNode {
+        let mut local_node = LocalNode {
             ranges,
             is_builtin,
             pods: BTreeMap::new(),
@@ -192,7 +191,7 @@ impl PolicyRules {
         };
         // Without policies there are no rules, so the pods do not matter.
         if !has_policies {
-            return Some(machine);
+            return Some(local_node);
         }
         if !self.pods.are_known() {
             return None;
@@ -208,10 +207,10 @@ impl PolicyRules {
                 .by_uid(&uid)
                 .map(|view| Peer::at(&view.pod, ip, second_ip));
             let ips: Vec<IpAddr> = std::iter::once(ip).chain(second_ip).collect();
-            machine.pods.insert(uid, (ips, details));
+            local_node.pods.insert(uid, (ips, details));
         }
-        machine.api_service_addresses = self.api_service_addresses();
-        Some(machine)
+        local_node.api_service_addresses = self.api_service_addresses();
+        Some(local_node)
     }
 
     /// The addresses that the CNI plugin has assigned, by pod UID.
@@ -242,17 +241,22 @@ impl PolicyRules {
 
     fn publish_coverage(
         &self,
-        machine: &LocalNode,
+        local_node: &LocalNode,
         stale: &BTreeSet<&str>,
         revision: u64,
         has_policies: bool,
     ) {
         self.policies.in_force.send_modify(|in_force| {
             let previously_covered = in_force.pods.take().unwrap_or_default();
-            // Without policies there are no rules for single pods, so `pods` stays `None`. A pod is
-            // then covered as soon as `in_force.revision` reaches the revision it waits for.
+            // Without policies, no pod needs rules, so `pods` stays `None`. A new pod then waits
+            // only for `in_force.revision` to catch up.
             if has_policies {
-                in_force.pods = Some(covered_pods(machine, stale, revision, &previously_covered));
+                in_force.pods = Some(covered_pods(
+                    local_node,
+                    stale,
+                    revision,
+                    &previously_covered,
+                ));
             }
             in_force.revision = revision;
             in_force.error = None;
@@ -309,10 +313,10 @@ impl PolicyRules {
 async fn sync(
     mut enforcer: Enforcer<Nft>,
     objects: Arc<ClusterObjects>,
-    machine: LocalNode,
+    local_node: LocalNode,
 ) -> (Enforcer<Nft>, Result<bool, FirewallError>) {
     spawn_blocking(move || {
-        let result = enforcer.sync(&objects, &machine);
+        let result = enforcer.sync(&objects, &local_node);
         (enforcer, result)
     })
     .await
@@ -329,16 +333,15 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
     .await
 }
 
-/// Maps each pod's UID to its IP and to the revision of the policies that are in force for the pod.
-/// The rules of a stale namespace have not been updated, so its pods keep their entries from
-/// `previously_covered`, or are left out if they have none.
+/// Maps the UID of each covered pod to its IP and to the revision of its policies. A stale
+/// namespace still has its old rules, so only its `previously_covered` pods are covered.
 fn covered_pods(
-    machine: &LocalNode,
+    local_node: &LocalNode,
     stale: &BTreeSet<&str>,
     revision: u64,
     previously_covered: &BTreeMap<String, (IpAddr, u64)>,
 ) -> BTreeMap<String, (IpAddr, u64)> {
-    let pods = machine.pods.iter().filter_map(|(uid, (ips, details))| {
+    let pods = local_node.pods.iter().filter_map(|(uid, (ips, details))| {
         let is_stale = details
             .as_ref()
             .is_some_and(|pod| stale.contains(pod.namespace.as_str()));

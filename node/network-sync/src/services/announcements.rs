@@ -36,11 +36,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// At most this many other nodes are probed, and at most this many API servers.
 const MAX_PROBED: usize = 3;
 
-/// Returns the pool addresses that this node can serve. The map's value chooses the network link.
+/// Returns the pool addresses that this node can serve, each with an optional fallback.
 ///
-/// Normally the value is `None`, and the address is announced on the link whose subnet contains it.
-/// If no node has such a link, the value is this node's IP as a fallback, and the address is
-/// announced on the link that has this IP.
+/// An address is announced on the link whose subnet contains it. If no node has such a link, the
+/// fallback is this node's IP, and the link with that IP is used.
 pub(super) fn candidates(
     catalog: &Catalog,
     nodes: &Store<Node>,

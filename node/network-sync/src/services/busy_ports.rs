@@ -1,8 +1,6 @@
-//! Finds which of the ports that load balancers, external IPs and Ingresses request are already
-//! used by programs on this machine. The Service rules leave such ports alone, so that a Service
-//! cannot take a program's traffic.
-//!
-//! The result is written to the `NodeProperties`, which describes this node to the Service rules.
+//! Finds the ports that programs on this machine already use, so that a Service cannot take a
+//! program's traffic. The node's NAT rules for Services leave those ports alone. Only the ports
+//! that load balancers, external IPs and Ingresses request are reported.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,9 +14,7 @@ use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, NodeProperties, Usage};
 use caravel_privileges::SharedFile;
 
-/// The Ingress proxy records each of its listening sockets in the directory `LISTENERS`, as a file
-/// named after the socket's inode. Each proxy process writes two files, and leaves them behind if
-/// it is killed, so the number of files to read is limited.
+/// The most files to read from the directory `LISTENERS`, where killed Ingress proxies leave files.
 const MAX_LISTENER_FILES: usize = 4096;
 /// The polling period. If a program starts to listen on a port that a Service has taken, the
 /// Service's rule is removed within this time.
@@ -51,6 +47,7 @@ impl BusyPorts {
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {
+        // The Ingress proxy writes a file for each of its listening sockets, named after the inode.
         let proxy_files = SharedFile::open(&run_dir.join(LISTENERS))
             .and_then(|directory| std::fs::read_dir(directory.path()));
         // The directory exists if an Ingress proxy has run on this node.
@@ -62,9 +59,7 @@ impl BusyPorts {
         );
         let has_external_ip = !own_external_ips.is_empty();
         self.is_watching = has_proxy || has_external_ip || !usage.load_balancer_ports.is_empty();
-        // Read the sockets again if the last reading is half a period old. Also do so when the
-        // first external IP appears or the last one disappears, because `listening_with_proxy` must
-        // exist exactly while there is such an IP.
+        // Read the sockets again after half a period, or at once if `has_external_ip` has changed.
         let is_stale = has_external_ip != self.listening_with_proxy.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
@@ -105,14 +100,13 @@ impl BusyPorts {
                 }
             }
         }
-        // Two more things can collide with a request: an address that a load balancer got from the
-        // address pool may also be an external IP, and a node port may have the number of a
-        // requested port. List only those that do collide.
+        // Record the load balancers' pool addresses that a Service also requests as an external IP.
         let pooled = usage
             .pool_addresses
             .keys()
             .filter(|(ip, _)| usage.external_ips.contains_key(ip));
         machine.occupied.pool_addresses = pooled.cloned().collect();
+        // Record the node ports whose number a load balancer or an external IP also requests.
         let node_ports = usage.node_ports.keys().copied();
         machine.occupied.node_ports = node_ports
             .filter(|port| is_load_balancer_port(port) || is_external_ip_port(port))

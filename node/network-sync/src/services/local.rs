@@ -19,9 +19,8 @@ use crate::settings::Settings;
 use crate::shared::bridge::PodNetworkWatch;
 use crate::shared::facts::Facts;
 
-/// The default ports of SSH and Raft. No Service may use them. `LocalRules::machine` also reserves
-/// the node's own configured ports. Any other port is protected from Services only while a program
-/// listens on it.
+/// The default ports of SSH and Raft, which no Service may use. `LocalRules::machine` adds the
+/// node's configured ports. Any other port is protected only while a program listens on it.
 const RESERVED_PORTS: [Port; 2] = [Port::tcp(22), Port::tcp(2380)];
 
 #[derive(Clone)]

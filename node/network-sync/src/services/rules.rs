@@ -214,9 +214,8 @@ impl ServiceRules {
             // Announcing a load balancer's address draws its traffic to this node. So an address is
             // published for announcing only once its rules are in force.
             self.update_announcements(state);
-            let has_release_changed_table =
-                self.release_connections(state, &properties, has_new_rules);
-            if has_new_rules || has_release_changed_table {
+            let has_reset_connections = self.release_connections(state, &properties, has_new_rules);
+            if has_new_rules || has_reset_connections {
                 // Netlink also notifies this node of its own changes. Discard those notifications,
                 // or the loop would blame another process and rebuild the table.
                 netlink.drain();
@@ -276,9 +275,10 @@ impl ServiceRules {
         state.are_announcements_current = true;
     }
 
-    /// Redirects or resets connections to the pods of unreachable nodes, once the rules avoid those
-    /// pods. Also tells the failure detector which of those nodes evidently are alive. Returns
-    /// whether the nftables table has changed.
+    /// Redirects or resets the connections to pods on unreachable nodes. Call it once the rules
+    /// avoid those pods. Returns whether it reset any, which changes the nftables table.
+    ///
+    /// If the traffic shows that such a node is alive, the failure detector is told.
     fn release_connections(
         &self,
         state: &mut State,

@@ -26,9 +26,8 @@ pub(crate) struct Facts {
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The node's `podCIDRs`.
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
-    /// The node's `podCIDRs` if a CNI plugin provides the pod network, and has given this machine
-    /// the first address of each range, as the built-in network would. The Service rules need that
-    /// address to serve DNS, and a plugin may instead give it to a pod.
+    /// The node's `podCIDRs`, but only if a CNI plugin has given their first addresses to this
+    /// machine and not to a pod. The Service rules serve DNS at those addresses.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
     /// Whether a CNI plugin has put a pod on a Linux bridge.
     pub has_plugin_bridge: AtomicBool,
@@ -36,9 +35,8 @@ pub(crate) struct Facts {
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes uses WireGuard.
     pub encrypts: watch::Sender<bool>,
-    /// The bridge addresses that replace node IPs as the endpoints of Services. WireGuard always
-    /// carries the traffic to another node's pod range, but not always to the node's IP. A Service
-    /// then reaches a `hostNetwork` pod at the bridge address, so that the traffic is encrypted.
+    /// The addresses at which Services reach `hostNetwork` pods, in place of the node IPs. Traffic
+    /// to a bridge address is always encrypted by WireGuard, and traffic to a node IP may not be.
     /// The value is `None` until the links have been reconciled once.
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
     /// The addresses at which the other nodes have responded to WireGuard's pings. A response
@@ -46,11 +44,9 @@ pub(crate) struct Facts {
     pub wireguard_answers: watch::Sender<Arc<Answers>>,
     /// The nodes that no longer answer this node's probes. The Service rules avoid their pods.
     pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
-    /// The corrections to `unreachable_nodes`, for nodes whose firewall only drops the probes:
-    ///
-    /// 1. The Service rules' component sees that an unreachable node's pods still exchange packets
-    ///    with this node, and adds the node to this set.
-    /// 2. The probing component takes the node out of this set and out of `unreachable_nodes`.
+    /// The unreachable nodes whose pods still exchange packets with this node, for example because
+    /// a firewall drops only the probes. The component for the Service rules adds such nodes here.
+    /// The probing component then removes them from this set and from `unreachable_nodes`.
     pub alive_nodes: Mutex<BTreeSet<String>>,
 }
 

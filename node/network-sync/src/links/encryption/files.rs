@@ -11,9 +11,8 @@ use caravel_wireguard::{PrivateKey, PublicKey};
 
 use crate::settings::WIREGUARD_KEY_FILE;
 
-/// The file that stores the holders, and thereby the node IPs to which traffic must be encrypted.
-/// Without this file, if WireGuard's port were blocked after a reboot, pods' packets to those IPs
-/// would be sent in clear text.
+/// The file of the holders. Traffic to their IPs must stay encrypted after a reboot, even if
+/// WireGuard's port is then blocked.
 const HOLDERS_FILE: &str = "addresses.json";
 
 /// Returns the node's public key. A new key is generated if the stored one is missing, damaged, or

@@ -1,6 +1,5 @@
-//! Reads the status file of the `caravel wireguard` process, and warns of peers to which there is
-//! no path, neither direct nor through a relay. This module also publishes the addresses at which
-//! peers have answered pings, in the `Facts` that the node's network components share.
+//! Warns of nodes that WireGuard cannot reach, either directly or through a relay. The input is the
+//! status file of the `caravel wireguard` process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -19,8 +18,8 @@ use crate::shared::facts::{Facts, publish};
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The delay before a missing path is reported. It exceeds the time for which a dead node stays
-/// Ready, and only Ready nodes are reported, so a dead node causes no warning.
+/// The delay before a missing path to a Ready node is reported. A dead node becomes NotReady sooner
+/// than this, and so causes no warning.
 const REPORT_AFTER: Duration = Duration::from_secs(90);
 /// A warning names at most this many nodes.
 const MAX_NAMES: usize = 5;
@@ -44,6 +43,7 @@ impl PathCheck {
             let stall_guard = busy();
             let unreachable_now = blocking(|| {
                 let status = self.status()?;
+                // Tell the other network components at which addresses each peer answers pings.
                 let wireguard_answers = status
                     .peers
                     .iter()
