@@ -2,9 +2,8 @@
 //! the API server. The objects are read as endless streams of changes. A failed read is retried,
 //! and is never mistaken for a missing object.
 //!
-//! There is one stream for each *source*, such as the list of Services or one Secret. The objects
-//! of one source form its *section* of the cache. `Clients::follow` reads a source in one of four
-//! ways:
+//! Each [`Source`], such as the list of Services or one Secret, fills one [`Section`] of the cache.
+//! `Clients::follow` reads a source in one of four ways:
 //!
 //! - `watch` lists and watches objects.
 //! - `poll` rereads one object of a kind that a node may not watch.

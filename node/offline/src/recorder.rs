@@ -2,9 +2,8 @@
 //! API objects, from which the node can start its pods without a server. The file is written only
 //! after a change, and at a limited rate.
 //!
-//! A *source* is something to cache, such as the list of Services or one Secret. The [`Snapshot`]
-//! in memory has one *section* of objects for each source. The *essential* sources are those
-//! without which no pod can start.
+//! A [`Source`] is something to cache, such as the list of Services or one Secret. The [`Snapshot`]
+//! in memory has one section of objects for each source.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +45,7 @@ pub struct Recorder {
     pub client: Config,
     pub ingress_client: Config,
     /// The snapshot that was last written to the file, or is about to be written. `None` until an
-    /// API server has sent all essential sources.
+    /// API server has sent the *essential* sources, without which no pod can start.
     pub synced: watch::Sender<Option<Snapshot>>,
 }
 

@@ -56,9 +56,8 @@ pub(crate) enum Reply {
         of_slices: bool,
         duration: Duration,
     },
-    /// A streaming response with one JSON update per line, as for NetworkPolicies. The first field
-    /// has the updates. The second is the `Synced` line, which follows the updates and is then
-    /// repeated as a heartbeat.
+    /// A stream of JSON lines, as for NetworkPolicies: first the updates, and then the `Synced`
+    /// line, which is repeated as a heartbeat.
     Feed(Vec<Json>, String),
     Failure(StatusCode, &'static str),
 }
@@ -233,10 +232,12 @@ mod tests {
             (Agent, "PATCH /api/v1/nodes/n", "504"),
             (Agent, "POST /api/v1/nodes", "504"),
             (Agent, "GET /api/v1/namespaces/a/secrets/s", "3"),
+            // The cache knows that `absent` does not exist, but knows nothing about `unknown`.
             (Agent, "GET /api/v1/namespaces/a/secrets/absent", "404"),
             (Agent, "GET /api/v1/namespaces/a/secrets/unknown", "504"),
             (Agent, "POST /api/v1/namespaces/a/serviceaccounts/default/token", "4"),
             (Agent, "POST /api/v1/namespaces/a/serviceaccounts/other/token", "504"),
+            // The agent may read this path, but it is not cached.
             (Agent, "GET /caravel/v1/network-policy", "504"),
             (Agent, "GET /caravel/v1/ingress-certificates", "403"),
             (Dns, "GET /apis/discovery.k8s.io/v1/endpointslices", "[7]"),

@@ -90,6 +90,7 @@ pub(crate) fn slice(mut slice: EndpointSlice, this_node: &str) -> Option<Endpoin
         .iter_mut()
         .filter(|endpoint| target_pod(endpoint).is_some())
     {
+        // A change of a local pod's readiness must not cause the file to be rewritten.
         (endpoint.conditions, endpoint.hints) = (None, None);
     }
     endpoints.sort_by(|a, b| a.addresses.cmp(&b.addresses));
