@@ -24,8 +24,8 @@ use super::{Csi, VolumeUse};
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_secs(2);
 const MAX_CONFLICTS: usize = 8;
-/// An annotation that forces a change to the Node when `volumesInUse` is unchanged. Its value is
-/// the `resourceVersion` that the write replaced.
+/// An annotation that is written only to give the Node a new `resourceVersion`. Its value is the
+/// previous `resourceVersion`.
 const CONFIRMED_ANNOTATION: &str = "caravel.io/volumes-confirmed";
 
 /// Writes the volumes that this node's pods use to the Node's `volumesInUse`, and returns the
@@ -53,12 +53,10 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
 
 /// Builds the patch that sets `volumesInUse` to `in_use`.
 ///
-/// An earlier patch that removed a volume may have timed out, and may still reach the server after
-/// this one. That late patch must fail its `resourceVersion` precondition, or it would free a
-/// volume that is in use again. So the new patch has to change the `resourceVersion`, but a patch
-/// that changes nothing leaves the version as it is. Therefore, if the list is unchanged and has a
-/// volume of the built-in driver `caravel.io/shared-fs`, the patch also changes the annotation
-/// [`CONFIRMED_ANNOTATION`].
+/// An earlier patch that timed out may still reach the server, and must not remove a volume that is
+/// in use again. That patch fails its precondition only if this one changes the Node. So if the
+/// list is unchanged, this patch changes [`CONFIRMED_ANNOTATION`] instead. This is done only if the
+/// list has a volume of the built-in driver `caravel.io/shared-fs`.
 fn in_use_patch(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =

@@ -6,9 +6,6 @@
 //! - `expand_if_pending` acts on a claim that is waiting for a node, and updates its status.
 //! - `expand_after_other_node` catches up on a ReadWriteMany volume whose claim another node has
 //!   already marked as resized. It leaves the claim unchanged.
-//!
-//! `csi.uses` is this node's saved record of which pod uses which volume, and at which size.
-//! `Claimed` is a claim together with its PersistentVolume.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +80,7 @@ fn is_use_of(volume_use: &VolumeUse, volume: &Volume) -> bool {
     volume_use.driver == volume.source.driver && volume_use.handle == volume.source.volume_handle
 }
 
-/// The size that this node has recorded for the volume, across all its pods.
+/// The volume's size according to `csi.uses`, this node's saved record of each pod's volumes.
 pub(super) fn applied_size(csi: &Csi, volume: &Volume) -> Option<i64> {
     let uses = csi.uses.lock();
     let all = uses.values().flat_map(BTreeMap::values);
@@ -133,8 +130,7 @@ pub(super) async fn expand_if_pending(
             record_size(csi, volume, bytes(size)).await;
             return patch_resize_status(csi, &claim, Progress::Completed(size)).await;
         };
-        // Choose the claim's next status. `pending_size` tries `NodeResizeInProgress` again, but
-        // not `NodeResizeInfeasible`.
+        // A resize that stays `NodeResizeInProgress` is retried, and an infeasible one is not.
         let resize_status = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
             // The user has since requested another size, and the external resizer starts on that

@@ -54,10 +54,9 @@ impl Csi {
     }
 }
 
-/// Whether the volume is still published. The node records a `VolumeUse` for each pod and target,
-/// and that record survives a reboot. So a volume of an external driver must also have been
-/// published since the last boot (`is_ready`). For the built-in NFS, CephFS and GlusterFS volumes
-/// (`SHARED_FS_DRIVER`), the record is enough.
+/// Whether the volume is still published. Its `VolumeUse` record survives a reboot, so `is_ready`
+/// checks that it was published since the last boot. The built-in shared file systems (NFS, CephFS
+/// and GlusterFS) skip that check.
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
     (csi.uses_of(uid).get(target))
         .is_some_and(|volume_use| csi.is_ready(volume_use) || volume_use.driver == SHARED_FS_DRIVER)
@@ -81,7 +80,7 @@ async fn reconcile(
     let uid = pod.metadata.uid();
     let driver = driver::find(csi, &volume_use.driver).await?;
     let features = driver.features().await?;
-    // The CSIDriver is read only in a refresh round, so `republishes` is false in the others.
+    // Outside a refresh round the spec stays empty, so the volume is not republished.
     let mut driver_spec = CSIDriverSpec::default();
     if is_refresh_round {
         if features.contains(&Feature::Stats) {

@@ -118,22 +118,21 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         driver: source.driver.clone(),
         handle: source.volume_handle.clone(),
         names: volume.names.clone(),
+        // `attached` means that the volume is to be listed in the Node's `volumesInUse`.
         attached: needs_attaching,
         ..VolumeUse::default()
     };
     let lock_name = volume_use.unique_name();
-    // Another pod that shares the volume may be torn down meanwhile. That teardown leaves the
-    // volume staged, and writes the staging path into this pod's `VolumeUse`, so that this pod
-    // unstages it later. To avoid losing that path, call `recorded` only under the volume's lock.
-    let recorded = || {
-        let mut copy_of_record = csi.uses_of(uid);
-        copy_of_record.remove(&target)
+    // Call `current_use` only under the volume's lock, because another pod's teardown can change
+    // this pod's `VolumeUse`: it hands over its staging path, for this pod to unstage later.
+    let current_use = || {
+        let mut pod_uses = csi.uses_of(uid);
+        pod_uses.remove(&target)
     };
-    // Step 2. Recording the use lists the volume in the Node's `volumesInUse`. The wait does not
-    // hold the lock.
+    // Step 2. Record the use before waiting, so that the Node's `volumesInUse` lists the volume.
     if needs_attaching {
         let guard = csi.locks.lock(&lock_name).await;
-        if recorded().is_none() {
+        if current_use().is_none() {
             (csi.record(uid, &target, &volume_use).await).map_err(set_up_failed)?;
         }
         drop(guard);
@@ -145,7 +144,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         .await
         .map_err(set_up_failed)?;
     let _guard = csi.locks.lock(&lock_name).await;
-    if let Some(old) = recorded() {
+    if let Some(old) = current_use() {
         // Keep what an earlier attempt may have done, so that the teardown undoes it.
         volume_use.staged = old.staged;
         volume_use.published = old.published;
@@ -209,10 +208,9 @@ fn check_lifecycle_mode(volume: &Volume, spec: &CSIDriverSpec) -> Result<(), Csi
     }
 }
 
-/// Runs and records the steps of one volume's setup. Each step is recorded before the driver is
-/// called, so that the teardown also undoes a step that was interrupted. The record is rolled back
-/// only if the driver has reported a definite failure and has mounted nothing. A timeout is not a
-/// definite failure.
+/// Runs the steps of one volume's setup. Each step is recorded before the driver is called, so that
+/// the teardown also undoes a step that was interrupted. A step is removed from the record only if
+/// it certainly had no effect, which is not known after a timeout.
 struct VolumeSetup<'a> {
     csi: &'a Csi,
     driver: &'a Driver,

@@ -1,9 +1,8 @@
-//! Sets up *shared volumes*: directories on NFS, CephFS or GlusterFS that have the built-in CSI
-//! driver name `caravel.io/shared-fs`. They are attached and recorded like other CSI volumes, but
-//! the node mounts them without calling a driver. [`Csi`] is the node's CSI volume manager. It
-//! records a `VolumeUse` on disk for each pod and mount point (*target*).
+//! Mounts *shared volumes*, which are directories on NFS, CephFS or GlusterFS. They look like CSI
+//! volumes of the driver `shared-fs.caravel.io`, but the node mounts them without calling a driver.
 //!
-//! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount.
+//! Each pod mounts a volume through its own file system *client*: a FUSE process or a kernel NFS
+//! mount. A `target` is the path of that mount.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,13 +26,13 @@ const MAX_PREDECESSOR_POLLS: usize = 40;
 
 impl Csi {
     /// Whether one of the pod's shared volumes has lost its mount or its client, and must be
-    /// published again. If the file server has invalidated a mount, its client is aborted, which
-    /// discards its pending writes.
+    /// mounted again.
     pub async fn has_broken_share(&self, uid: &str) -> bool {
         let mut uses = self.uses_of(uid);
         uses.retain(|_, volume_use| volume_use.driver == DRIVER);
         let checks = uses.keys().map(|target| async move {
             let _guard = self.locks.lock(&target.to_string_lossy()).await;
+            // Abort a client whose mount the server has invalidated. Its pending writes are lost.
             if let Err(error) = run_with_timeout(self, target, shared::abort_if_stale).await {
                 tracing::warn!(%error, target = %target.display(), "a stale mount may remain");
             }
@@ -50,11 +49,9 @@ pub(super) fn is_usable(csi: &Csi, target: &Path) -> bool {
     blocking(|| shared::is_usable(target, &*csi.mounter))
 }
 
-/// Records and mounts the volume for the pod, unless it is already usable, and returns its target.
-///
-/// An *exclusive* volume, which only one node may use at a time, has more steps. Before the mount,
-/// it waits for the pods that this pod replaces, and for its attachment. After the mount, it gets
-/// the pod's `fsGroup`.
+/// Mounts the volume for the pod, unless it is already usable, and returns the mount's path. The
+/// mount is recorded on disk as a `VolumeUse`. A volume is *exclusive* if only one node may use it
+/// at a time.
 pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let claimed = volume.claimed.as_ref();
     // Require a PersistentVolume. With an inline volume, a pod's author could choose any server and
@@ -95,8 +92,8 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         shared::mount(&share, &secret, target, &cgroup_parent, mounter)
     };
     run_with_timeout(csi, &target, mount).await?;
-    // Fail only if a retry could apply `fsGroup`. A server may refuse it permanently, as NFS does
-    // with `root_squash`, and the pod then starts without it.
+    // A server may always refuse `fsGroup`, as NFS does with `root_squash`. The pod then starts
+    // without it, so fail only if a retry could help.
     let needs_fs_group = is_exclusive(spec) && !volume.read_only;
     if needs_fs_group
         && let Err(error) = fs_group::apply(csi, pod, volume, &target).await
@@ -122,8 +119,8 @@ async fn wait_for_predecessors(
     volume_use: &VolumeUse,
 ) -> Result<(), CsiError> {
     for _ in 0..MAX_PREDECESSOR_POLLS {
-        // Find the other pods on this node that may still have a client for the volume. The
-        // target's parent is the client's own directory, so without it there is no client.
+        // Find the other pods on this node that may still have a client for the volume. A client
+        // can exist only while its own directory, the target's parent, exists.
         let mut other_pods = csi.uses.lock().clone();
         other_pods.retain(|uid, uses| {
             let has_client = |(target, other): (&PathBuf, &VolumeUse)| {
@@ -146,9 +143,8 @@ async fn wait_for_predecessors(
     Err(CsiError::Predecessor)
 }
 
-/// Whether `pod` may be replacing `other`, because `other` is terminating, has finished, or has the
-/// same name. The name matters after a forced deletion, when the node's copy of `other` may show
-/// neither of the first two signs.
+/// Whether `pod` may be replacing `other`. The names are compared too, because after a forced
+/// deletion, the node's copy of `other` may still look like a running pod.
 fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
     other.metadata.deletion_timestamp.is_some()
         || caravel_pod::status::is_terminal(other)

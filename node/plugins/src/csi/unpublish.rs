@@ -1,9 +1,8 @@
 //! Unpublishes a pod's CSI volumes, and unstages the volumes that no other pod uses. Never deletes
 //! a volume's data.
 //!
-//! [`Csi`] is the node's CSI volume manager. It keeps a *record* on disk, with one `VolumeUse` for
-//! each pod and volume. A *shared volume* is a volume of the built-in driver
-//! `caravel.io/shared-fs`, which the node mounts itself.
+//! [`Csi`] is the node's CSI volume manager. It records on disk one `VolumeUse` for each pod and
+//! volume. `SHARED_FS_DRIVER` is a built-in driver, whose volumes the node mounts itself.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -56,13 +55,11 @@ impl Csi {
         });
         let results = futures::future::join_all(teardowns).await;
         if uses.values().any(|volume_use| volume_use.attached) {
-            // Update the Node's `volumesInUse`. If that fails, a background task normally repairs
-            // the list later.
+            // Update the Node's `volumesInUse`. If that fails, a background task repairs it later.
             //
-            // A shared volume cannot wait for that repair, because this node might die first. The
-            // cluster can take a volume away from a dead node only while the volume's pod exists.
-            // Once the pod is deleted, the volume would stay listed. So retry here, which delays
-            // the pod's deletion.
+            // For a shared-fs volume, retry here, so that the pod is not deleted first. If this
+            // node died with the volume still listed and its pod deleted, the cluster could no
+            // longer take the volume away from the node.
             let has_shared_volume = uses
                 .values()
                 .any(|volume_use| volume_use.driver == SHARED_FS_DRIVER);

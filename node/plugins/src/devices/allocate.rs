@@ -198,10 +198,9 @@ impl Allocation {
     }
 }
 
-/// Returns two lists of the healthy devices that a container of `pod` may get. The first list has
-/// the devices to reuse: those that the container had before a reboot (`old`), and those of the
-/// pod's finished init containers. The second list has the free devices. `others` are the
-/// allocations of all other containers.
+/// Returns the healthy devices that a container of `pod` may reuse, and those that are free. It may
+/// reuse the devices that it had before a reboot (`old`), and those of the pod's finished init
+/// containers. `others` are the allocations of all other containers.
 fn candidates(
     pod: &str,
     old: Option<&Allocation>,
@@ -214,8 +213,8 @@ fn candidates(
     let mut reused = Vec::new();
     let own = old.iter().flat_map(|old| &old.ids);
     reused.extend(own.filter_map(|id| healthy.take(id)));
-    // Another container of this pod may already reuse an init container's device. Removing the
-    // taken devices from `healthy` here keeps such a device from being reused a second time below.
+    // Remove the taken devices first, because another container may already reuse an init
+    // container's device.
     for id in taken.iter().flat_map(|other| &other.ids) {
         healthy.remove(id);
     }

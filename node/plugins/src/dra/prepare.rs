@@ -1,7 +1,7 @@
 //! Prepares a pod's ResourceClaims before its sandbox is created, and unprepares each claim once no
-//! pod on this node uses it. A *record* ([`Claim`]) is what the node has saved on disk about a
-//! claim. `Dra` manages dynamic resource allocation on the node, and its field `claims` holds the
-//! records by claim UID.
+//! pod on this node uses it.
+//!
+//! The node saves a *record* ([`Claim`]) of each claim on disk. `Dra::claims` has them by UID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -243,9 +243,12 @@ mod tests {
         let pod = serde_json::from_value(json!({"metadata": {"uid": "own"}})).unwrap();
         for (owner, allocation, user, is_generated, is_allowed) in [
             ("own", json!({}), "own", true, true),
+            // Another owner is allowed, unless the claim was generated for this pod.
             ("other", json!({}), "own", false, true),
             ("other", json!({}), "own", true, false),
+            // The claim is reserved for another pod.
             ("own", json!({}), "other", true, false),
+            // The claim is not allocated.
             ("own", json!(null), "own", true, false),
         ] {
             let claim = json!({
