@@ -203,10 +203,9 @@ pub trait Runtime: Send + Sync + 'static {
             () = run => {}
             () = expired => {}
         }
-        // If there is no exit code yet, kill the command and its children. The command itself may
-        // have exited in time, while one of its children still holds the output open. As in the
-        // kubelet, the command's exit code then counts. If the command dies from this SIGKILL, the
-        // result is a timeout.
+        // A missing exit code need not be a timeout: the command may have exited while a child
+        // holds its output open. So kill them all. As in the kubelet, the command's exit code then
+        // counts, unless it comes from this SIGKILL.
         if code.is_none()
             && let Some(kill) = session.kill
         {

@@ -286,10 +286,10 @@ fn run(dir: &Path, process_file: &Path, mode: &OsStr, control: &OwnedFd) -> Resu
 
     // The lock keeps the container from being removed until the process has started.
     let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
-    // The inputs of the container's supervising process name the pod's sandbox and the cgroup.
+    // Read the pod's sandbox and the container's cgroup.
     let shim_inputs: Option<ShimInputs> = read_json(&dir.join(paths::SHIM_INPUTS)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
-    // The file needs no preparation if an external OCI runtime, such as crun, runs the container.
+    // `process_file` is prepared only for libcontainer, not for an external runtime such as crun.
     let external = ExternalRuntime::of(&shim_inputs.sandbox, dir);
     let (executor, node_terminal) = if external.is_none() {
         let (executor, terminal) =
@@ -377,8 +377,8 @@ fn read_end(write_end: &OwnedFd) -> Option<OwnedFd> {
 }
 
 /// Waits until the process has exited and no other process holds its `outputs` open. Returns false
-/// if the daemon closes the socket first. The process is not reaped: `children::kill` finds its
-/// children by their session ID, which is this PID, so the PID must not be reused yet.
+/// if the daemon closes the socket first. It does not reap the process, so that the PID is not
+/// reused: `children::kill` still needs the PID to find the children.
 fn wait_until_finished(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
     let Ok(pidfd) = pidfd_open(pid.as_raw()) else {
         return true;

@@ -178,8 +178,8 @@ fn path_variable(spec: &Spec) -> &str {
         .unwrap_or("")
 }
 
-/// Finds an executable like Go's `exec.LookPath`, with the same error messages. Their prefix
-/// includes the opening quote of the name.
+/// Finds an executable like Go's `exec.LookPath`, with the same error messages. `EXEC_ERROR_PREFIX`
+/// is `exec: "`, so each message only adds the closing quote.
 fn find(name: &str, search_path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
         return Err(format!("{EXEC_ERROR_PREFIX}\": the command is empty"));

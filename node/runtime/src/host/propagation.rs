@@ -56,8 +56,10 @@ mod tests {
             3 2 8:3 / /var/lib rw shared:3 - ext4 /dev/c rw\n\
             4 3 8:4 / /var/lib rw master:3 - ext4 /dev/d rw\n";
         for (path, expected) in [
+            // In the first line, `shared:9` is the source of the mount, and not a tag.
             ("/etc", Some("/")),
             ("/var/library", None),
+            // Mount 4, which is not shared, hides mount 3.
             ("/var/lib/kubelet", Some("/var/lib")),
         ] {
             let found = unshared_mount(table, Path::new(path));

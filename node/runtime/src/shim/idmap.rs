@@ -31,10 +31,11 @@ use crate::state::{Sandbox, UserNamespace};
 /// Where sources are staged. Every machine has this directory, and any user can reach it. The shim
 /// mounts a tmpfs over it, which is visible only in the shim's mount namespace.
 const STAGING_DIRECTORY: &str = "/dev/shm";
-/// Where the container's root is staged. `runc exec` needs the path to exist outside the shim's
-/// namespace too, and every machine has this directory. `/dev` would not work: given a root at
-/// `/dev` and a mount target `/dev/pts`, runc would take the target for a path that already starts
-/// with the root. So no mount target may start with this path.
+/// Where the container's root is staged. Every machine has this directory, which matters because
+/// `runc exec` needs the path to exist outside the shim's namespace too.
+///
+/// No mount target may start with this path, or runc would assume that the target already includes
+/// the root. That rules out `/dev`, because of `/dev/pts`.
 const STAGED_ROOT: &str = "/sys/block";
 /// An omitted argument of `mount`.
 const NONE: Option<&str> = None;
@@ -293,9 +294,9 @@ fn mount_staging_tmpfs() -> io::Result<()> {
     Ok(())
 }
 
-/// The kernel lets a user namespace mount `proc` or `sysfs` only if its mount namespace already has
-/// a mount of that type in which nothing is covered by another mount. Parts of the host's `/proc`
-/// and `/sys` may be covered, so this mounts fresh instances.
+/// Lets the container mount `proc` and `sysfs`. In a user namespace, the kernel allows that only if
+/// a fully visible mount of the same type exists. The host's own may be partly covered by other
+/// mounts.
 fn mount_fresh_proc_and_sysfs() -> io::Result<()> {
     for kind in ["proc", "sysfs"] {
         let target = Path::new(STAGING_DIRECTORY).join(kind);

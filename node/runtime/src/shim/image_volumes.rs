@@ -4,9 +4,8 @@
 //! The volumes are outside the container's overlay file system. `docker:dind` and BuildKit need
 //! that, because they mount overlays of their own, whose upper layer cannot be on an overlay.
 //!
-//! `targets` selects the volumes' directories. For each of them, `mount` has a `Copier` copy the
-//! content out of the image, and adds a bind mount of the copy. A volume that cannot be copied
-//! stays in the container's writable layer.
+//! Each volume is copied out of the image, and the copy is bind-mounted. A volume that cannot be
+//! copied stays in the container's writable layer.
 //!
 //! Upstream: containerd `volumeMounts` and `WithVolumes`.
 
@@ -217,9 +216,8 @@ impl Copier {
     }
 
     fn copy_attributes(&mut self, from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
-        // In a pod with a user namespace, the root file system shows IDs shifted by `first_id`. The
-        // copy will get an ID-mapped mount with the same shift, so the copy must have the unshifted
-        // IDs on disk.
+        // In a pod with a user namespace, `from` shows IDs that are shifted by `first_id`. Undo
+        // that shift, because the copy's ID-mapped mount will apply it again.
         let unmapped = |id: u32| Some(id.checked_sub(self.first_id).unwrap_or(id));
         lchown(to, unmapped(metadata.uid()), unmapped(metadata.gid()))?;
         if !metadata.is_symlink() {
@@ -284,8 +282,10 @@ mod tests {
                 &[][..],
                 &["/data", "/data-2"][..],
             ),
+            // A mount may be inside a volume, but a volume may not be inside a mount.
             (&["/data"], &["/data/in"], &["/data"]),
             (&["/data/in"], &["/data"], &[]),
+            // Symlinks are resolved, in both volumes and mounts.
             (&["/link"], &[], &["/real"]),
             (&["/link"], &["/real"], &[]),
             (&["/real"], &["/link"], &[]),

@@ -17,8 +17,8 @@ use crate::spec::Mount;
 
 /// The kernel's limit on the symlinks in one path.
 const MAX_LINKS: usize = 40;
-/// The limit on the rounds in [`prepare`]. Four are enough unless symlinks chain through many
-/// volumes.
+/// How often [`prepare`] sorts and resolves the mounts at most. Four rounds are enough unless
+/// symlinks chain through many volumes.
 const MAX_ROUNDS: usize = 4;
 /// The kernel file systems that libcontainer mounts in every container. They hide the image's files
 /// at these paths.
@@ -30,14 +30,15 @@ struct View<'a> {
     mounts: &'a [Mount],
 }
 
-/// Where a container path is on the host: `rest` below `root`, which is the source of `mount` or else the root file system.
+/// Where a container path is on the host: at `root/rest`. `root` is the source of the `mount` that
+/// contains the path, or else the container's root file system.
 struct Location<'a> {
     mount: Option<&'a Mount>,
     root: &'a Path,
     rest: &'a Path,
 }
 
-/// A mount as it was requested, with the depth that its target had in the last round.
+/// A mount as it was requested, and the depth of its target when that was last resolved.
 struct Request<'a> {
     mount: &'a Mount,
     depth: usize,
@@ -45,10 +46,9 @@ struct Request<'a> {
 
 /// Creates the mount points, and returns the mounts with resolved targets in mount order. An error is a message for the pod's status.
 ///
-/// Outer mounts must come first, so the mounts are sorted by the depth of their targets. Resolving
-/// a target can change its depth, and the order in turn decides which volumes' symlinks are
-/// visible. So sorting and resolving repeat in *rounds* until the order is stable. If the image
-/// links `/var/run` to `/run`:
+/// Outer mounts must come first, so the mounts are sorted by the depth of their targets. But
+/// resolving a symlink can change a depth, so sorting and resolving repeat until the order is
+/// stable. For example, if the image links `/var/run` to `/run`:
 ///
 /// ```text
 /// round 1   /run/x, /var/run   resolve to   /run/x, /run   which is not sorted by depth

@@ -63,8 +63,8 @@ pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
 /// process must stay in its own mount namespace.
 pub fn finish_mounts(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
-    // *Late* mounts are the volumes in `/dev`, which had to wait until libcontainer had populated
-    // `/dev`. Their sources are paths on the node, so clone them before entering the container.
+    // A *late* mount is a volume in `/dev` that must wait until libcontainer has populated `/dev`.
+    // Its source is a path on the node, so clone it before entering the container.
     let mut late = Vec::new();
     for mount in &spec.mounts {
         if oci::is_late(spec, mount) {

@@ -40,8 +40,8 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
 /// gets another attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state_dir = paths.container(id);
-    // This function renames the spec before it deletes anything (see below). The new name already
-    // exists if an earlier recovery was interrupted.
+    // The spec is renamed to `withdrawn.json` before anything is deleted. That file is already
+    // there if an earlier recovery was interrupted.
     let (spec, withdrawn_spec) = (
         state_dir.join(paths::SPEC),
         state_dir.join("withdrawn.json"),
@@ -59,9 +59,8 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     if has_shim()? {
         return Ok(());
     }
-    // A shim may be starting right now. It writes the file `SHIM_PID` before it reads the spec. So
-    // after the spec is renamed, either the second `has_shim` sees that file, or the shim finds no
-    // spec and starts nothing.
+    // A shim may be starting right now. It writes `SHIM_PID` and then reads the spec, so rename the
+    // spec and check again: either `SHIM_PID` exists, or the shim finds no spec and starts nothing.
     if spec.try_exists()? {
         caravel_host::files::rename(&spec, &withdrawn_spec)?;
         if has_shim()? {

@@ -143,8 +143,10 @@ mod tests {
             (spec("", None, None), 0, 0, vec![0, 26]),
             (spec("nginx", None, None), 101, 102, vec![26, 102]),
             (spec("nginx:web", None, None), 101, 33, vec![26, 33]),
+            // A number is an ID, although an account and a group have these names.
             (spec("1000", None, None), 1000, 0, vec![0]),
             (spec("1000:1001", None, None), 1000, 1001, vec![1001]),
+            // `runAsUser` overrides the image's user, and with it the image's group.
             (spec("nginx:web", Some(0), None), 0, 0, vec![0, 26]),
             (spec("nginx", Some(5), Some(6)), 5, 6, vec![6]),
         ] {
