@@ -1,11 +1,11 @@
-//! Limits the connections to the kubelet API, and shares them fairly. A *holder* is the address,
-//! user or namespace that is charged for a connection. When the pool is full, the holder with the
-//! most connections is over its *share*. Its new connections are refused, and it loses an existing
-//! connection when another holder needs one. See `docs/project/pools.md`.
+//! Limits the connections to the kubelet API, and shares them fairly. Each connection is charged to
+//! a *holder*: an address, a user or a namespace. When the pool is full, the holder with the most
+//! connections is *over its share*. It cannot add to its connections, and loses one whenever
+//! another holder needs it. See `docs/project/pools.md`.
 //!
 //! A connection is charged to its IP address until a request is authorized, and then to its user.
-//! The API server forwards the requests of all tenants as one user, with one connection for each
-//! request. So the connections for logs and streams are charged to the pod's namespace instead.
+//! Logs and streams are charged to the pod's namespace instead, because the API server forwards
+//! those requests for all tenants as one user, each on its own connection.
 
 use std::net::IpAddr;
 

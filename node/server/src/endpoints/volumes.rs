@@ -157,8 +157,8 @@ fn apply(
     mounter: &dyn Mounter,
 ) -> io::Result<Directory> {
     if method == Method::PUT {
-        // A marker file shows later that this root is the provisioner's, and that its disk is
-        // mounted.
+        // Leave a marker file. PATCH and DELETE require it, as proof that this root is the
+        // provisioner's and that its disk is mounted.
         if !root.is_default {
             local_path::mark(&root.path)?;
         }

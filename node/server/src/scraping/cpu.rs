@@ -1,10 +1,9 @@
 //! Samples the CPU usage of the pods that are autoscaled by CPU, and reports a sharp rise to the
 //! control plane's leader without waiting for the next scrape (ADR 62).
 //!
-//! Every [`TICK`], only the pod's own cgroup is read. The [`Detector`] derives a threshold from
-//! the pod's recent peak usage. When the pod exceeds the threshold, a *measurement* starts, which
-//! reads the containers' counters twice, `MEASURED_TICKS` apart. The rise is reported if the usage
-//! over that window is still above the threshold.
+//! The pod's cgroup is read every [`TICK`]. Usage above a threshold, which the [`Detector`] derives
+//! from the pod's recent peak, may be only a short spike. So it starts a *measurement*, which lasts
+//! `MEASURED_TICKS`. The rise is reported if the average over that time is above the threshold too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

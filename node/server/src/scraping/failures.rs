@@ -20,11 +20,8 @@ pub(super) struct Failures {
     consecutive: u32,
     /// The cause and the time of the last Event.
     reported: Option<(String, Instant)>,
-    /// The time at which a full [`MAX_BURST`] is allowed again. Each Event postpones it by
-    /// [`REFILL_INTERVAL`].
-    ///
-    /// For example, six Events at minute 0 set this time to minute 30. A seventh would move it to
-    /// minute 35. It may be at most 30 minutes ahead, so the seventh is allowed from minute 5 on.
+    /// A token bucket for the Events, stored as the time at which it is full again. Each Event
+    /// takes one token, and so postpones this time by [`REFILL_INTERVAL`].
     burst_refilled_at: Option<Instant>,
 }
 

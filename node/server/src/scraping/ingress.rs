@@ -2,9 +2,7 @@
 //! metrics and to text for Prometheus. One `Traffic` holds the counters of one Ingress or route for
 //! one Service.
 //!
-//! `Proxy::traffic` reads the counters, and `series` turns one `Traffic` into its series. `samples`
-//! groups those series for custom metrics, and `Proxy::metrics` formats them as text. Without its
-//! prefix, one series looks like this:
+//! Without its prefix, one series looks like this:
 //!
 //! ```text
 //! requests_total{namespace="shop",ingress="front",service="web",code="2xx"} 17

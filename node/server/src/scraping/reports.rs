@@ -2,9 +2,9 @@
 //! plane's leader collects them with a long poll. The leader uses them for autoscaling (ADR 62).
 //! The node does not monitor load while no leader polls.
 //!
-//! The lists `pods` and `objects` of [`Changes`] are events, and are delivered once. The lists
-//! `in_use` (Services with recent requests) and `busy` (pods with open requests) are the current
-//! state, and are part of every response.
+//! In [`Changes`], rises in load (`pods` and `objects`) are delivered once. The current state is
+//! part of every response: the Services with recent requests (`in_use`), and the pods with open
+//! requests (`busy`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

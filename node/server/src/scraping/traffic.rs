@@ -1,12 +1,10 @@
-//! Forwards the Ingress proxy's load reports to the autoscaler on the control plane's leader, and
-//! measures the traffic of the Services whose load has risen sharply (ADR 62).
+//! Lets the autoscaler, which runs on the control plane's leader, react to a sharp rise in a
+//! Service's traffic without waiting for the next scrape (ADR 62). Two loops run concurrently:
 //!
-//! A *measurement* is two samples of a namespace's counters, taken `TICK * MEASURED_TICKS` apart.
-//! It gives the leader a current rate without waiting for the next scrape. `LoadReports` collects
-//! the changes in load until the leader polls for them.
-//!
-//! Two loops run concurrently. `forward_reports` adds the Services whose load has risen to a queue.
-//! `measure` takes them from the queue, samples their namespaces twice, and tells the leader.
+//! - `forward_reports` passes the Ingress proxy's load reports to `LoadReports`, where the leader
+//!   polls for them. It also queues the Services whose load has risen.
+//! - `measure` samples the counters of those Services' namespaces twice, one second apart. Such a
+//!   *measurement* gives the leader a current rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,8 +24,8 @@ use super::reports::LoadReports;
 const READ_DELAY: Duration = Duration::from_millis(5);
 /// The delay between two reads while no proxy is running.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The minimum time from the end of a namespace's measurement to that namespace's next sample. The
-/// interval limits the number of samples. Besides, a rate over a shorter time would be noise.
+/// The pause after a namespace's measurement, in which the namespace is not sampled. It limits the
+/// number of samples, and a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The Services whose load has risen and that wait for a measurement.
