@@ -14,10 +14,10 @@ pub use crate::connector::{Connector, Transport};
 use crate::metrics::{self, METRICS};
 
 const DEADLINE: Duration = Duration::from_secs(10);
-/// After a request has exceeded `DEADLINE`, requests get this longer deadline for the duration
-/// `LONG_DEADLINE_PERIOD`. The cause may be an admission webhook that hangs, in which case a write
-/// succeeds only after the server has timed out and ignored the webhook.
+/// The deadline after a request has exceeded `DEADLINE`. An admission webhook may be hanging, and a
+/// write then succeeds only after the server has given up on that webhook.
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
+/// How long `LONG_DEADLINE` applies after the last slow request.
 const LONG_DEADLINE_PERIOD: Duration = Duration::from_secs(300);
 /// The minimum time between two attempts to connect.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);

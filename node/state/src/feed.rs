@@ -106,9 +106,8 @@ impl NodeFeed {
                 tracing::info!(%error, "the node feed is unavailable: watching Services, EndpointSlices and Nodes");
             }
             self.state.send_replace(FeedState::Unavailable);
-            // The watches may have delivered events that are newer than the snapshot from `probe`.
-            // Publishing that snapshot would undo those events. So the watches stop here, and
-            // `follow` publishes nothing until it has fetched the changes since the snapshot.
+            // Run the watches until `probe` gets a snapshot. That snapshot may be older than the
+            // watches' last events, so `follow` publishes it only after applying the later changes.
             tokio::select! {
                 biased;
                 table = Box::pin(self.probe()), if !self.is_offline => probed = Some(table),
@@ -135,12 +134,12 @@ impl NodeFeed {
     /// `server_table`, if given, is a snapshot to resume from, which the stores do not have yet.
     async fn follow(&self, mut server_table: Option<Table>) -> FeedError {
         let mut follower = Follower::since(server_table.as_ref().map_or(0, |table| table.revision));
-        // The table that the stores have now, which normally equals `server_table`. But after a
-        // partition, the server may list all endpoints of a Service as not ready although they
-        // still work. `grace` then keeps them ready in the published table for a short time.
+        // `published` is the table that the stores have now. It equals `server_table`, except just
+        // after a network partition: the server may then list working endpoints as not ready, and
+        // `grace` keeps them ready for a short time.
         let mut published = None;
         let mut grace = Grace::default();
-        // Counts the list requests that succeed while the feed keeps failing.
+        // Distinguishes a failure of only the feed from an outage of the whole server.
         let mut outage = Outage::default();
         loop {
             let batch = match follower.next(&self.api.client()).await {

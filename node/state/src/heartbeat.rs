@@ -20,6 +20,7 @@ pub struct Heartbeat(Option<(bool, Instant)>);
 
 impl Heartbeat {
     pub fn record(&mut self, succeeded: bool, now: Instant) {
+        // Record only a change of the result. `None` counts as a success.
         if self.0.is_none_or(|(last, _)| last) != succeeded {
             self.0 = Some((succeeded, now));
         }

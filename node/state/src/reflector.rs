@@ -137,8 +137,8 @@ where
                 None => return,
             };
             tracing::warn!(%error, "watch interrupted");
-            // The watch resumes after a transient error if there is no other server to try.
-            // Otherwise the client fails over if necessary, and a new list is needed.
+            // Only a transient error in a cluster with one server resumes the watch. In any other
+            // case, `resumes` fails over if the server is down, and a new list is needed.
             if !self.api.resumes(&error).await {
                 return;
             }

@@ -85,8 +85,8 @@ impl Grace {
             let (Some(old), Some(new)) = (old, new) else {
                 continue;
             };
-            // A change that arrives later than `BACKLOG` happened after the outage, and is
-            // believed. From then on, only a slice that is already held can stay held.
+            // Start to hold a slice only within `BACKLOG`. A later change happened after the
+            // outage, and is believed.
             let may_hold = now < outage.ended + BACKLOG || held_so_far.contains(key);
             if may_hold && let Some(slice) = restore(old, new) {
                 let revision = 0;
