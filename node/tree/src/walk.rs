@@ -26,9 +26,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// Controls how long levels stay open. For each power of two `step`, a level whose number is an odd
-/// multiple of `step` is closed when the walk is `REACH * step` levels below it. For example, level
-/// 3 is closed at depth 11, and level 4 at depth 36.
+/// An odd level is closed once the walk is this many levels below it. The levels 2, 6, 10 and so on
+/// stay open twice as long, and the levels 4, 12, 20 and so on four times as long.
 const REACH: usize = 8;
 
 /// A file, symlink or directory of the tree.
