@@ -204,8 +204,8 @@ fn empty_dir(
     if is_first_setup && !is_known {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
-    // Do not mount hugetlbfs over a directory with files. Either hugetlbfs is already mounted
-    // there, or an earlier release created the volume as a plain directory.
+    // The page size is `Some` only if hugetlbfs is to be mounted. It must not hide existing files,
+    // which are on an earlier mount, or in a plain directory from an earlier release.
     let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     let hugetlbfs_page_size = if is_huge_pages && !has_files {
         match huge_pages::page_size(pod, medium) {

@@ -1,9 +1,9 @@
 //! Checks that the node and each running container can read a remote volume.
 //!
-//! A *client* is the FUSE process or kernel NFS mount that connects a volume to its file server. A
-//! client is *stale* if the server has invalidated its mount. The node then *aborts* the client and
-//! starts a new one. A running container keeps the mount that it started with, which still uses the
-//! old client. Each container is therefore checked through its own root directory.
+//! A *client* is the FUSE process or kernel NFS mount that connects a volume to its file server. If
+//! the server invalidates the mount (it is *stale*), the node replaces the client. A running
+//! container still uses the old client, so each container is checked through its own root
+//! directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -85,12 +85,11 @@ fn state(volume: Access, container: Access, is_sub_path: bool) -> MountState {
     let is_other_device = devices.is_some_and(|(current, in_container)| current != in_container);
     // Another file system that fails is an old mount, whose client the node has replaced.
     let is_failing_old_mount = is_other_device && container.error.is_some();
-    // Another file system that works is an old mount too if it is NFS. An aborted NFS mount may
-    // start to work again, and the node could then no longer cut off its writes. Any other working
-    // file system is one that the container itself has mounted over the volume.
+    // Another file system that works was mounted by the container itself, unless it is NFS. An old
+    // NFS mount may start to work again, and the node could then no longer cut off its writes.
     let is_working_old_nfs = is_other_device && container.is_nfs;
-    // For a subPath, the next two signs prove nothing. A subPath becomes stale when its file is
-    // deleted, and it can be a nested NFS export with its own device number.
+    // A subPath can be stale or on another NFS device without being lost: its file may have been
+    // deleted, or it may be a nested NFS export.
     let is_stale_or_old_nfs = container.is_stale() || is_working_old_nfs;
     let is_lost = is_failing_old_mount || (is_stale_or_old_nfs && !is_sub_path);
     if is_lost || volume.is_stale() {

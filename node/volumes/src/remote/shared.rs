@@ -1,9 +1,8 @@
 //! Mounts a pod's volumes on NFS, CephFS and GlusterFS (ADR 91).
 //!
-//! A *share* is a remote file system that holds one directory for each volume. A *client* is a FUSE
-//! process or a kernel NFS mount that is connected to a share. Each pod has its own client for each
-//! volume, so that one pod's client can be *aborted*, which discards its pending writes. The abort
-//! ensures that the pod writes nothing more after another node has taken over the volume.
+//! One remote file system, the *share*, holds a directory for each volume. A pod mounts each volume
+//! through its own *client*: a FUSE process or a kernel NFS mount. *Aborting* a client discards
+//! that pod's pending writes, so that none arrives after another node has taken over the volume.
 //!
 //! Each client has a local directory, its *home*:
 //!

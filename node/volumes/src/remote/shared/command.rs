@@ -26,10 +26,10 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--xlator-option=*-write-behind.flush-behind=off",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
-    // When a node loses its Lease, it kills the FUSE client and resets its connections, so that no
-    // write arrives after another node has taken over the volume. A connection that is already
-    // closed cannot be reset, so this timeout makes the kernel drop its unsent data. It also limits
-    // how long a mount waits for a dead storage server.
+    // No write may arrive after another node has taken over the volume. A node that loses its Lease
+    // therefore kills the FUSE client and resets its connections. A closed connection cannot be
+    // reset, so this timeout makes the kernel drop its unsent data. The timeout also limits how
+    // long a mount waits for a dead storage server.
     if !options(share).any(|option| option.contains("tcp-user-timeout")) {
         arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
     }
@@ -51,6 +51,7 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
 fn as_gluster_arguments(option: String) -> Vec<String> {
     let (name, value) = option.split_once('=').unwrap_or_default();
     let (name, values) = match name {
+        // Colons separate the servers, unless the value is a single IPv6 address.
         "--backup-volfile-servers" if value.parse::<Ipv6Addr>().is_err() => {
             ("volfile-server", value.split(':').collect())
         }

@@ -1,9 +1,8 @@
 //! Mounts network file systems, with the kernel's client for NFS, and with FUSE programs for CephFS
 //! and GlusterFS. This is the real implementation of the trait [`Clients`].
 //!
-//! A *client* is one connection to a remote file system (a *share*), and its *home* is the local
-//! directory that holds its state and its mount point. *Aborting* a client discards its pending
-//! writes.
+//! A `Share` is a remote file system, and a *client* is one mount of it. `home` is the local
+//! directory with that client's state and mount point.
 
 use std::fs::{self, File};
 use std::io;
@@ -74,6 +73,7 @@ impl Clients for KernelMounter {
         Ok(())
     }
 
+    /// Stops the client, and discards its pending writes.
     fn abort(&self, home: &Path) -> io::Result<()> {
         let aborted = fuse::abort(home).and_then(|()| nfs::abort(&home.join(SHARE_MOUNT_POINT)));
         let _ = fs::remove_file(home.join(LIVE_MARKER));

@@ -32,14 +32,11 @@ pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
     (inode(&copy)? != inode(path)?).then_some(copy)
 }
 
-/// Whether the volume `name` has moved from the root `former` to `root`.
+/// Whether the volume `name` has moved from the root `former` to `root`. It has if its directory is
+/// only in `root`, and `former` is then added to the file `MOVED_FROM`.
 ///
-/// - If the directory is in `root` and not in `former`, the volume has moved. `former` is then
-///   added to the file `MOVED_FROM`.
-/// - If the directory is in neither root, either an earlier attempt has deleted the moved volume,
-///   or the disk of `former` is not mounted. The volume counts as moved only if `MOVED_FROM` lists
-///   `former`.
-/// - If the directory is still in `former`, the volume has not moved.
+/// A directory that is in neither root may have been moved and then deleted, or its disk may not be
+/// mounted. It counts as moved only if `MOVED_FROM` lists `former`.
 ///
 /// # Errors
 /// `name` is not a valid volume name.
@@ -49,7 +46,7 @@ pub fn detect_and_record_move(root: &Path, former: &Path, name: &str) -> io::Res
     let known = fs::read_to_string(&record).unwrap_or_default();
     let is_known = known.lines().any(|line| Path::new(line) == former);
     if find(root, &path).is_none() {
-        // A marker file in `former` shows that this root is still in use, and so has not moved.
+        // A marker file in `former` shows that `former` is still in use, and so has not moved.
         return Ok(is_known && is_missing(&path) && !is_marked(former));
     }
     if !is_known {
