@@ -170,10 +170,9 @@ impl Device for Kernel {
         Ok(())
     }
 
-    /// Forwards what the kernel sends to the peers' loopback addresses. This can include messages
-    /// for a peer with a direct path: after one of that peer's messages has arrived through a
-    /// relay, roaming makes the kernel reply to the loopback address. `underlay` has the node's UDP
-    /// port and the next hop towards each peer.
+    /// Forwards the messages that the kernel sends to the peers' loopback addresses. Even a peer
+    /// with a direct path can get some, because the kernel replies there to a relayed message.
+    /// `underlay` has the node's UDP port and the next hop towards each peer.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {

@@ -74,8 +74,8 @@ struct Peer {
     epoch: u64,
     /// The timestamp in the peer's latest ping. A ping with an earlier timestamp may be a replay.
     latest_ping: u64,
-    /// A pong may change `epoch` only if its ping was sent at this time or later, in milliseconds
-    /// since this process started. That excludes late pongs of the peer's former process.
+    /// A late pong of the peer's former process must not change `epoch`. So only pongs to pings
+    /// sent at this time or later may change it. The time is in milliseconds since start-up.
     min_ping_time_for_new_epoch: u64,
     /// Rate-limits the pings that this node sends in reaction to the peer's pings. It holds the
     /// current second, and the number of such pings in that second.
@@ -188,9 +188,8 @@ impl Mesh {
                 // The list of relays is computed at most once for each tick.
                 let relays = cached_relays.get_or_insert_with(|| self.relays());
                 let candidates = best_and_one_other(relays, rotation);
-                // Relays are tried in two cases. If the path is doubtful, any relay will do. If the
-                // path works but is relayed by an ordinary node, only a server (a control-plane
-                // node) would be a better relay. A peer is never its own relay.
+                // A doubtful path accepts any relay. A working path is improved only by a server (a
+                // control-plane node) as its relay. A peer is never its own relay.
                 let tried =
                     candidates.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
                 routes.extend(tried.copied().map(Route::Relayed));

@@ -3,9 +3,9 @@
 //! The device and the socket both use segmentation offload. So a *burst*, up to 64 KiB of one TCP
 //! stream, takes only a few system calls.
 //!
-//! The [`Underlay`] is the network beneath the tunnel: the UDP port, and the *hop* to which each
-//! peer's datagrams are sent. If the hop is a relay, each datagram gets an *envelope*, a header
-//! that names its sender and final recipient.
+//! Encrypted datagrams leave through the [`Underlay`], which has the UDP port and knows each peer's
+//! next hop. If that hop is a relay, each datagram gets an *envelope*, a header that names its
+//! sender and final recipient.
 
 mod peers;
 mod receiver;

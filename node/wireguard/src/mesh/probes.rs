@@ -14,9 +14,6 @@
 //! b -> a   pong   a accepts the new epoch, and resets.
 //! b -> a   ping   The pong to this ping names the new epoch, so b starts to use the route.
 //! ```
-//!
-//! A `Peer` stores this node's epoch as `own_epoch`, and the peer's as `epoch`. In a ping or pong,
-//! `epoch` is the sender's, and `known_epoch` is the receiver's as far as the sender knows.
 
 use std::time::Duration;
 
@@ -49,6 +46,7 @@ impl Mesh {
         let ping = Probe {
             is_pong: false,
             from: self.id,
+            // This node's epoch, and the peer's epoch as far as this node knows it.
             epoch: peer.own_epoch,
             known_epoch: peer.epoch,
             time,
@@ -141,9 +139,8 @@ impl Mesh {
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
-            // A late pong from the peer's former process must not bring back its old epoch, and
-            // resets must not be too frequent. So only the pong to a recent enough ping may change
-            // the epoch. `pong.time` is the time at which this node sent that ping.
+            // Only the pong to a recent ping may change the epoch (`pong.time` is the ping's time).
+            // A late pong from the peer's former process would bring back its old epoch.
             if pong.time < peer.min_ping_time_for_new_epoch {
                 return None;
             }
@@ -153,6 +150,7 @@ impl Mesh {
             peer.epoch = pong.epoch;
             // The peer's ping times count from the start of its process.
             peer.latest_ping = 0;
+            // Limit the rate of resets.
             peer.min_ping_time_for_new_epoch = (now + MIN_RESET_INTERVAL).as_millis() as u64;
         }
         // From now on, pongs to earlier pings are out of date, and must not change the epoch.
