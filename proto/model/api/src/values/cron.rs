@@ -400,12 +400,14 @@ mod tests {
                 "2012-07-09T23:35:00Z",
                 "2012-08-09T00:00:00Z",
             ),
+            // Both day fields are restricted, so one match is enough: 1 August is a Wednesday.
             (
                 "UTC",
                 "0 0 */5 Apr,Aug,Oct Mon",
                 "2012-07-09T23:35:00Z",
                 "2012-08-01T00:00:00Z",
             ),
+            // `Mon/2` means Monday, Wednesday and Friday.
             (
                 "UTC",
                 "0 0 * Feb Mon/2",
@@ -448,6 +450,7 @@ mod tests {
                 "2012-07-09T00:00:00Z",
                 "2012-07-10T00:00:00Z",
             ),
+            // In the next three cases, the clocks skip from 02:00 to 03:00 on 11 March.
             (
                 "America/New_York",
                 "0 * * * ?",
@@ -466,6 +469,7 @@ mod tests {
                 "2012-03-11T00:00:00-05:00",
                 "2013-03-11T02:30:00-04:00",
             ),
+            // In the next two cases, the hour from 01:00 occurs twice on 4 November.
             (
                 "America/New_York",
                 "0 1 * * ?",
@@ -478,6 +482,7 @@ mod tests {
                 "2012-11-04T01:45:00-04:00",
                 "2012-11-04T01:30:00-05:00",
             ),
+            // The search passes 4 November, on which Sao Paulo skipped midnight.
             (
                 "America/Sao_Paulo",
                 "0 9 10 * ?",
