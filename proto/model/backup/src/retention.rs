@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Retention {
     /// The number of newest backups that are kept.
     pub last: usize,
-    /// The number of most recent days with a backup, in UTC, for each of which the newest backup is
-    /// kept too.
+    /// The newest backup of each UTC day is kept too, for this many days that have a backup.
     pub daily: usize,
 }
 
@@ -35,7 +34,8 @@ mod tests {
     fn the_last_and_the_daily_backups_are_kept() {
         let times =
             [99, 98, 97, 30, 25, 1].map(|hour| Timestamp::from_second(hour * 3600).unwrap());
-        // `expected` has a letter for each backup, newest first: `k` if it is kept, and `.` if not.
+        // The first three backups are from day 4, the next two from day 1, and the last from day 0.
+        // `expected` has a letter for each: `k` if it is kept, and `.` if not.
         for (last, daily, expected) in [
             (1, 0, "k....."),
             (2, 2, "kk.k.."),
