@@ -4,11 +4,7 @@
 //! The estimate follows that of Kubernetes. Where the two differ, this one is lower, so that every
 //! expression that Kubernetes accepts is accepted. A budget limits the real work during evaluation.
 //!
-//! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
-//! whose receiver is the first argument.
-//!
-//! The number in a [`Type`] is the maximum size of its values. `Type::join` returns the common
-//! supertype, and `may_be` is true for the named type and for `dyn`.
+//! The number in a [`Type`] is the maximum size of its values, such as a string's length.
 
 use crate::budget::Budget;
 use crate::host::{AUTHORIZER, RESOURCE_CHECK};
@@ -70,8 +66,7 @@ impl<'a> Checker<'a> {
         Ok(common.unwrap_or(Type::DYN))
     }
 
-    /// Checks one node. Its children are checked recursively, through `construct` for an object
-    /// literal, `check_loop` for a macro such as `all`, and `call` for a function or an operator.
+    /// Checks one node of the syntax tree, and its children.
     fn node(&mut self, node: &'a Node) -> Result<Checked, String> {
         // Reading a variable or a field costs 1.
         let is_read = matches!(node, Node::Variable(_) | Node::Select(_, _, Access::Plain));
@@ -203,6 +198,8 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks a call: its arguments, then its overloads, then any literal that can be validated.
+    /// `name` is a function, an operator such as `_+_`, or a method such as `.contains`, whose
+    /// receiver is the first argument.
     fn call(&mut self, name: &str, arguments: &'a [Node]) -> Result<Checked, String> {
         // These three operators accept any type, so they have no signatures.
         if signatures::of(name).is_empty() && !matches!(name, "_==_" | "_!=_" | "_?_:_") {
@@ -287,7 +284,7 @@ fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
 /// type of the first argument, `element` means its element type, and a leading `?` means an
 /// optional of that type.
 fn result_type(name: &str, types: &[Type]) -> Option<Type> {
-    // These operands must have a common type, which a signature cannot express.
+    // These operands must have a common type (`join`), which a signature cannot express.
     match (name, types) {
         ("_==_" | "_!=_", [a, b]) => return a.join(b).map(|_| Type::BOOL),
         ("_?_:_", [condition, a, b]) => return a.join(b).filter(|_| condition.may_be("bool")),

@@ -35,9 +35,9 @@ impl Value {
         }
     }
 
-    /// Converts to JSON. A CEL value can refer to one large part many times, and the JSON needs a
-    /// copy for each reference. The size of the result is therefore charged to the cost `budget`,
-    /// and counts towards the limit of the expression that was evaluated last.
+    /// Converts to JSON. A large part that the value refers to many times is copied each time, so
+    /// the result's size is charged to `budget`, as a cost of the expression that was evaluated
+    /// last.
     pub fn to_json(&self, budget: &mut Budget) -> Result<Json, Failure> {
         self.to_json_at_depth(0, budget)
     }

@@ -22,16 +22,15 @@ const COMPILED_BYTES_PER_TICK: usize = 2;
 /// Charges for a pattern at its first use under `budget`. It is charged even if it is cached, so
 /// that an expression's result does not depend on the cache.
 ///
-/// A literal pattern is written in the expression, and not computed from data. Literals in CRDs and
-/// admission policies are free here, because their size is limited when the CRD or policy is
-/// stored. Device selectors, which tenants write, set `charges_literals`.
+/// `is_literal` means that the pattern is written in the expression, and not computed from data.
+/// Literals in CRDs and admission policies are free, because their size is limited when they are
+/// stored. Literals in device selectors are charged (`charges_literals`), as tenants write them.
 pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Result<(), Failure> {
     if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
         return Ok(());
     }
-    // The budget has a limit for each expression, and a total limit for all expressions that are
-    // evaluated on one object. A computed pattern counts against both, and a literal only against
-    // the total.
+    // A computed pattern counts against both the limit for one expression and the total limit for
+    // one object. A literal counts only against the total.
     let spend = if is_literal {
         Budget::spend_total_only
     } else {

@@ -1,7 +1,7 @@
-//! The runtime values of CEL. Cloning one is cheap, because clones share their contents. The budget
-//! is therefore charged when contents are visited, and not when they are cloned.
+//! The runtime values of CEL.
 //!
-//! The budget counts *ticks*, each a tenth of a unit of CEL cost.
+//! Operations charge their work to the evaluation's `Budget`, in *ticks*, each a tenth of a unit of
+//! CEL cost. Cloning a value is free, because clones share their contents.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, VecDeque};
