@@ -6,8 +6,8 @@ use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;
 
 pub const BUDGET: usize = 16 << 20;
-/// A separate budget for [closed routes](Route::closed). If a route is not accepted, only its
-/// rules that block requests remain in effect, and they form the closed route.
+/// A separate budget for [closed routes](Route::closed). A route that is not accepted is *closed*:
+/// it keeps only the rules that block requests, so that a hidden `/admin` stays hidden.
 pub const CLOSED_BUDGET: usize = 4 << 20;
 /// The size limit of one config, which must fit into a ConfigMap.
 pub const MAX_JSON: usize = 900 << 10;

@@ -75,8 +75,9 @@ impl Cors {
             let yes = HeaderValue::from_static("true");
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
         }
-        // Browsers take `*` literally in a request with credentials. So if `values` has `*`, the
-        // response repeats the preflight's header `requested`, which names a method or headers.
+        // `*` must not be sent for methods or headers, because browsers take it literally in a
+        // request with credentials. The response repeats the preflight's header `requested`
+        // instead.
         let mut add_list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
             let value = match requested {
                 Some(requested) if values.iter().any(|allowed| allowed == "*") => {

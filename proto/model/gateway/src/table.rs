@@ -7,11 +7,9 @@
 //! The cost of an update depends only on the size of the changed route. Clones of the table share
 //! memory.
 //!
-//! Two kinds of rules get special treatment, so that a request cannot bypass them:
-//!
-//! - A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`.
-//! - A *closed* route is one that was not accepted. Its guards are kept, or another route of its
-//!   namespace could expose the hidden path. They have no effect on other namespaces' routes.
+//! A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`. No
+//! request may bypass a guard. So a route that was not accepted stays in the table with only its
+//! guards, as a *closed* route. It hides those paths only from the routes of its own namespace.
 //!
 //! Regular expressions make matching costly, so each namespace has its own CPU budget for a
 //! request. A match that exceeds it fails with `TooCostly`.
@@ -233,10 +231,10 @@ impl<T> Table<T> {
     /// buckets     exact /x/y, regular expressions, prefix /x/y, prefix /x, prefix /
     /// ```
     ///
-    /// Normally the first candidate that matches wins. But if that candidate is of a closed route,
-    /// or if a match is too costly, the route's namespace is *blocked* and the search goes on. A
-    /// later match from another namespace wins as usual. A later match from the blocked namespace
-    /// gives the closed route's guard, or the error, instead.
+    /// The first candidate that matches wins, unless it is of a closed route. Such a match only
+    /// *blocks* its namespace, and the search goes on. If the winner is from that namespace, the
+    /// closed route's guard is returned instead. A match that is too costly blocks its namespace in
+    /// the same way, and the error is returned instead.
     ///
     /// # Errors
     /// Matching the request would take too long, either for a guard or for a rule of the namespace
@@ -267,9 +265,8 @@ impl<T> Table<T> {
                     let matches = if matcher.is_unconditional() {
                         Ok(true)
                     } else {
-                        // A namespace's guards have a separate budget, so that its other rules
-                        // cannot exhaust the budget before the guards are evaluated.
-                        // The guards of closed routes count among those other rules.
+                        // The guards of accepted routes have a separate budget, which the
+                        // namespace's other rules cannot exhaust.
                         let budget_key = (namespace, !is_closed && rule.is_guard());
                         namespace_budgets.charge(budget_key, |cpu_budget| {
                             matcher.matches(request, cpu_budget)

@@ -10,6 +10,7 @@ fn dot_segments_are_resolved_or_refused() {
     let cases = [
         ("//%61/.b/..c/.../;..", Some("//%61/.b/..c/.../;..")), ("/debian/./Packages", Some("/debian/Packages")),
         ("/a/%2E%2e/%62//c", Some("/%62//c")), ("/a//../b", Some("/b")), ("/a/b/..", Some("/a/")), ("/.", Some("/")),
+        // The first two leave the root. The others have a dot segment that only some backends see.
         ("/a/../..", None), ("//..", None), ("/a/..;/b", None), ("/a/..%2fb", None), ("/a\\..\\b", None), ("/a%5c.", None),
     ];
     for (sent, expected) in cases {
@@ -24,7 +25,9 @@ fn a_path_has_one_normal_form_and_few_other_readings() {
     for (sent, expected, others) in [
         ("//%61dmin///%7e%3a", "/admin/~:", ""),
         ("/bü %c3%bc", "/b%C3%BC%20%C3%BC", ""),
+        // Nothing is decoded twice, and a stray `%` is escaped.
         ("/%2561%%32F%3f%", "/%2561%252F%3F%25", ""),
+        // A backend may take `%2F` or `\` for a slash, and may strip `;parameters`.
         ("/%2fadmin", "/%2Fadmin", "/admin"),
         ("/;a/admin%3Bb/c", "/;a/admin;b/c", "/admin/c"),
         ("/;a%5cb/c", "/;a\\b/c", "/c /;a/b/c /b/c"),

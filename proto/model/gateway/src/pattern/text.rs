@@ -31,10 +31,11 @@ pub fn literal_start(expression: &str) -> &str {
     }
 }
 
-/// Rewrites an expression for percent-encoded paths so that it matches paths in another encoding,
-/// such as decoded paths. Outside character classes, each percent escape and each non-ASCII
-/// character is replaced by the bytes that `spell` returns for it. For example, if `spell` decodes,
-/// `/a%20+` becomes `/a(?:\x20)+`. The group makes a quantifier apply to all of those bytes.
+/// Rewrites an expression for paths in another encoding. For example, if `spell` percent-decodes,
+/// `/a%20+` becomes `/a(?:\x20)+`.
+///
+/// `spell` returns the new bytes of each percent escape and non-ASCII character outside character
+/// classes. The bytes are put in a group, so that a quantifier applies to all of them.
 pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
     let mut result = String::new();
     let mut rest = expression;

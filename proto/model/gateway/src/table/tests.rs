@@ -1,8 +1,6 @@
 //! Tests which Gateway API route a request matches.
 //!
-//! A *guard* is a rule without backends, which blocks the requests that it matches. A route that
-//! was not accepted is *closed*, which means that only its guards remain. The CPU time for matching
-//! a request is counted in *steps*, and each namespace has its own budget of steps.
+//! A *guard* is a rule without backends, which blocks the requests that it matches.
 
 use serde_json::{Value, from_value, json};
 
@@ -62,13 +60,16 @@ fn the_most_specific_match_wins_whatever_the_insertion_order() {
         for (request, expected) in [
             ("GET a.test /ab", "root"),
             ("GET a.test /a/", "prefix"),
+            // The path outranks the method, then come the headers, and then the query.
             ("PUT a.test /a/b/", "longer"),
             ("GET a.test /a/b", "exact"),
             ("GET a.test /a/b/12", "regex"),
             ("PUT a.test /?q=x+y 2", "method"),
             ("GET a.test /?q=x+y 2", "header"),
+            // A header with two values does not match. Of a repeated parameter, the first counts.
             ("GET a.test /?q=x%20y&q=z 2 3", "query"),
             ("GET a.b.test /own/1", "host"),
+            // The hostname outranks the path.
             ("GET a.b.test /a/b", "wildcard"),
             ("GET b.test /own", "root"),
         ] {
@@ -128,8 +129,9 @@ fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
 #[test]
 fn the_regex_step_budget_for_route_matching_is_per_namespace() {
     let service = json!([{"weight": 1, "service": 0}]);
-    // Columns: the namespace and the backends of the costly route, and the result for a request
-    // that the route `own` of namespace `a` matches.
+    // Each namespace has its own CPU budget for matching a request, counted in steps.
+    // Columns: the namespace and the backends of a costly route, and the result for a request that
+    // the route `own` of namespace `a` matches.
     for (namespace, backends, expected) in [
         ("b", service.clone(), Ok(Some("own"))),
         ("a", service, Err(TooCostly)),
@@ -176,8 +178,8 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
 fn a_route_that_is_not_accepted_keeps_its_guards_in_its_namespace() {
     for (namespace, expected) in [("a", "closed"), ("b", "open")] {
         let mut table = Table::default();
-        // This expression is invalid, because lookahead is unsupported. The closed route blocks by
-        // the expression's literal prefix instead.
+        // `closed` reduces a route that was not accepted to its guards. Lookahead is unsupported,
+        // so this guard blocks by the expression's literal prefix, `/admin/`.
         let closed = regex_route(namespace, "(?i)^/Admin/(?!public)", json!([])).closed();
         table.insert(&Arc::new(
             Compiled::new(closed.unwrap(), |_| "closed").unwrap(),
