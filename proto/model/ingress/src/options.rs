@@ -1,11 +1,8 @@
 //! Parses the annotations of an Ingress into [`Options`]. A value that cannot be parsed is
 //! reported, and the default applies.
 //!
-//! - A *guard* is an annotation that keeps some requests from the backend: an address list,
-//!   authentication, a redirect, or a restrictive snippet.
-//! - A *snippet* is nginx configuration in an annotation.
-//! - An Ingress is *closed* if it has a guard that the proxy cannot enforce. Every request then
-//!   gets 403.
+//! A *guard* is an annotation that keeps some requests from the backend: an address list,
+//! authentication, a redirect, or a *snippet* of nginx configuration that may block a request.
 
 mod affinity;
 pub(crate) mod aliases;
@@ -61,8 +58,8 @@ pub struct Options {
     pub access_log: bool,
     /// Redirects HTTP to HTTPS even without a certificate.
     pub force_ssl_redirect: bool,
-    /// Whether the Ingress has a guard that the proxy cannot enforce, so that every request gets
-    /// 403.
+    /// Whether the Ingress is *closed*: it has a guard that the proxy cannot enforce, so every
+    /// request gets 403.
     pub is_closed: bool,
     /// Whether that guard applies to whole hosts, and so also closes the namespace's other
     /// Ingresses on those hosts.
@@ -108,9 +105,8 @@ impl Default for Options {
     }
 }
 
-/// The value of `shared-with`: `*` or a comma-separated list of namespaces. Ingresses in those
-/// namespaces may add rules to this Ingress's hosts, and below its wildcards and path prefixes.
-/// Without the annotation, these are reserved for this Ingress's namespace.
+/// An Ingress reserves its hosts, wildcards and path prefixes for its own namespace. The annotation
+/// `shared-with` names the other namespaces that may add rules there: `*` or a list with commas.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedWith(String);
 
@@ -136,7 +132,7 @@ impl SharedWith {
 }
 
 impl Options {
-    /// The options that result from other controllers' annotations alone.
+    /// The options from only the annotations of other controllers, such as ingress-nginx's.
     pub fn of_other_controllers(namespace: &str, annotations: &BTreeMap<String, String>) -> Self {
         let mut options = Self::default();
         foreign::apply(&mut options, namespace, annotations);
@@ -219,6 +215,7 @@ impl Options {
             .is_some_and(|features| features.ssl_passthrough)
     }
 
+    /// Whether a guard covers whole hosts, and not only the paths of this Ingress.
     pub(crate) fn guards_hosts(&self) -> bool {
         self.closes_hosts
             || self

@@ -109,9 +109,9 @@ pub(crate) struct Guarded {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// If namespaces compete for one host or path, the lowest (earliest) rank wins. A `Host` item,
-    /// and a rule without a host, rank by when the Ingress first asked for that host or rule.
-    /// Other items rank by the Ingress's creation time.
+    /// If namespaces compete for one host or path, the lowest (earliest) rank wins. An item
+    /// normally ranks by when the Ingress was created. A `Host` item, or a rule without a host,
+    /// ranks by when it was added to the Ingress.
     pub rank: Rank,
     pub kind: Kind,
 }
@@ -120,7 +120,7 @@ pub(crate) struct Item {
 /// [`Rules::secrets`]. Paths are normalized.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The claim to the host itself. A `Claim` is a host or rule that the Ingress asks to serve.
+    /// Claims the host itself for the Ingress's namespace.
     Host,
     Exact(Box<str>, usize),
     /// A prefix without its trailing slash.
@@ -169,7 +169,7 @@ impl Kind {
         }
     }
 
-    /// The rule's normalized path and its type, as a claim. `None` if the item is not a rule.
+    /// The rule's normalized path and its type. `None` if the item is not a rule.
     pub fn rule(&self) -> Option<Claim<'_>> {
         Some(match self {
             Self::Exact(path, _) => Claim::ExactPath(path),
@@ -201,7 +201,7 @@ impl Kind {
 /// The state while one Ingress is compiled. The result accumulates in `rules`.
 struct Compiler<'a> {
     rules: Rules,
-    /// The rank of each claim of the Ingress.
+    /// The rank of each `Claim`: a host or rule that the Ingress asks to serve.
     ranks: BTreeMap<Claim<'a>, Rank>,
     /// The indexes of the backends and Secrets that `rules` already has, to avoid duplicates.
     backends: HashMap<(&'a str, Port), usize>,
@@ -465,8 +465,8 @@ impl<'a> Compiler<'a> {
             if let Some(backend) = default.filter(|_| has_rule) {
                 self.add(&host, Claim::DefaultBackend, Kind::Default(backend));
             }
-            // Take the first certificate among those for the host, for its wildcard, for the host
-            // that it is an alias of, and for any host.
+            // Prefer the host's own certificate, then its wildcard's, then that of the host that it
+            // is an alias of, and last the one for any host.
             let wildcard = wildcard_of(name).unwrap_or_default();
             let alias = aliases.get(name).filter(|alias| !alias.redirects);
             let mut names =

@@ -24,13 +24,11 @@ use crate::tenancy::claims::Rank;
 pub const KEY: &str = "shared";
 /// A Node lists this in its `declaredFeatures` if its proxy reads the records.
 pub const NODE_FEATURE: &str = "SharedIngressPorts";
-/// The revision that is given to claims that release 0.4.0 already served, so that they precede all
-/// others. Such a claim wins against the Ingresses of other namespaces even if it names no host, so
-/// that an upgrade takes no host away from a Gateway.
+/// The revision of the claims that release 0.4.0 already served. It precedes all others, so that an
+/// upgrade takes no host away from a Gateway.
 pub const FIRST: u64 = 0;
-/// An offset that is added to the revision of a wildcard claim that must not reserve its whole
-/// domain, such as `*.com`. The claim then loses to every Ingress that names a matching host, and
-/// to Ingress rules without a host that are older than its real revision.
+/// Added to the revision of a wildcard that must not reserve its whole domain, such as `*.com`. The
+/// claim then seems so recent that it loses to every Ingress that names a matching host.
 pub const YIELDING: u64 = 1 << 63;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,11 +133,12 @@ impl SharedPorts {
         if matches!(owner, Owner::Gateway(_)) {
             return owner;
         }
-        // A Gateway can still win in two cases.
+        // The Ingress has won by rank, but a Gateway can still win in two cases.
         if let Some(claim) = self.route_under_ingress_wildcard(ingresses, host) {
             return Owner::Gateway(claim);
         }
         let (_, ingress_namespace) = ingress_claim;
+        // A hostless claim from release 0.4.0 wins against the Ingresses of other namespaces.
         match self.earliest_hostless_claim() {
             Some(claim)
                 if claim.revision == FIRST && claim.source.namespace != ingress_namespace =>
@@ -192,7 +191,8 @@ impl SharedPorts {
 }
 
 impl HostClaim {
-    /// Whether this is a [`YIELDING`] wildcard that loses to a hostless Ingress rule of this rank.
+    /// Whether this is a [`YIELDING`] wildcard that was claimed after a hostless Ingress rule of
+    /// this rank, and so loses to it.
     fn yields_to_hostless(&self, rank: Rank) -> bool {
         let revision = self.revision.checked_sub(YIELDING);
         revision.is_some_and(|revision| rank < Rank::Revision(revision))
@@ -214,9 +214,8 @@ fn claims_of<'a>(
 }
 
 /// The owner of the earlier claim. `ingress` is the rank and the namespace of the Ingress's claim.
-/// On a tie within one namespace the Ingress wins. Such a tie arises when a user replaces an
-/// Ingress with a route, which inherits the rank of the Ingress. The host then stays with the
-/// Ingress until the Ingress is deleted.
+/// On a tie within one namespace the Ingress wins. So a route that replaces an Ingress, and has
+/// inherited its rank, gets the host only once that Ingress is deleted.
 fn owner_of_earlier_claim<'a>(
     gateway: Option<&'a HostClaim>,
     ingress: Option<(Rank, &str)>,

@@ -5,8 +5,8 @@
 //! share the host with other namespaces, whose rules are then served too. The table stores no
 //! owners, but works them out for each request, so the order of updates does not matter.
 //!
-//! Ingresses compete for each [`Slot`] of the [`Index`], such as a host, or one path on a host. A
-//! [`Claimant`] is one Ingress's entry in a slot, and `Index::first` returns the earliest one.
+//! The [`Index`] maps a [`Slot`], such as a host or one path on a host, to the Ingresses that want
+//! it. Each of those is a [`Claimant`], and `Index::first` returns the earliest one.
 
 mod annotated;
 mod canaries;
@@ -168,10 +168,9 @@ impl Table {
     /// 2. the rules for `*.test`,
     /// 3. the *hostless* rules, which name no host, in `match_hostless`.
     ///
-    /// `a.test` and `*.test` may have different owners (`level_owner`). The request belongs to the
-    /// owner of `a.test` or, if there is none, to the owner of `*.test` (`request_owner`). The
-    /// request carries the host's cookies, so at every level it may reach only `request_owner` and
-    /// the namespaces that `request_owner` shares the host with.
+    /// The request belongs to the owner of `a.test` or, without one, of `*.test` (`request_owner`).
+    /// The request carries the host's cookies, so at every level it may reach only that namespace,
+    /// and the namespaces that the host is shared with.
     fn full_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let mut first_owner = None;
         for level_owner in self.host_owners(host) {
@@ -233,9 +232,8 @@ impl Table {
     /// Matches the hostless rules: the exact path, then the prefixes from the longest, and then the
     /// default backend. `owner` is the owner of the request's host, if it has one.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
-        // A slot's `winner` is its earliest rule that no older rule for an enclosing prefix blocks.
-        // `select` returns the winner if the request may reach the winner's namespace. Otherwise it
-        // returns the owner's own rule in that slot, if any.
+        // `winner` is the rule that a slot normally routes to. If the request may not reach that
+        // rule's namespace, `select` returns the owner's own rule in the slot instead, if any.
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
                 return winner;
@@ -283,9 +281,9 @@ impl Table {
     /// host's owner.
     fn default_of(&self, namespaces: &[&str], host: &str) -> Option<Route<'_>> {
         let owner = *namespaces.first()?;
-        // A catch-all entry has no Service, and takes the requests that no rule matches. An Ingress
-        // gets one if it has a rule for the host but no paths, or has a restrictive nginx snippet.
-        // `has_paths` says whether the entry's Ingress has paths on this host.
+        // A catch-all is a placeholder route without a Service. An Ingress gets one for a host that
+        // it names without any paths. With a restrictive nginx snippet, the Ingress also gets one
+        // for a host with paths (`has_paths`).
         let catch_all = |has_paths| {
             self.index
                 .first(Slot::Unmatched(Scope::new(owner, host), has_paths))

@@ -39,10 +39,9 @@ impl Layout {
         }
     }
 
-    /// The name under which a Secret's users are sent to nodes, such as `NAME/auth-file`. The users
-    /// travel in the same stream (the *feed*) as the TLS certificates, which are sent under their
-    /// Secret's plain name. No real Secret can have a name with `/`, so an Ingress that refers to a
-    /// Secret's users never causes that Secret's TLS key to be sent.
+    /// The name under which a Secret's users are sent to nodes, such as `NAME/auth-file`. TLS keys
+    /// are sent in the same stream (the *feed*), under the Secret's plain name. The suffix ensures
+    /// that asking for a Secret's users never sends its TLS key, since no Secret's name has a `/`.
     pub fn feed_name(self, secret: &ObjectName) -> ObjectName {
         ObjectName::new(
             &secret.namespace,

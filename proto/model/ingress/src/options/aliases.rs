@@ -9,8 +9,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 use super::given::{AnnotationReader, Parsed};
 
 /// The most aliases from each of the two annotations. The limit is needed because the API server
-/// keeps a *record of claims* in another annotation: the time at which the Ingress first named each
-/// of its hosts and aliases.
+/// records in another annotation when the Ingress first claimed each alias.
 const MAX_ALIASES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,8 +37,8 @@ fn is_dns_name(host: &str) -> bool {
     problems.is_empty() && host.parse::<std::net::IpAddr>().is_err()
 }
 
-/// The Ingress's aliases, except those that are hosts in `rules`. The record of claims lists the
-/// aliases in the order of this map, so that order must not change.
+/// Returns the Ingress's aliases, except those that are hosts in `rules`. The order of the map must
+/// not change, because the API server's annotation lists the aliases' claims in that order.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
     let Some(annotations) = &ingress.metadata.annotations else {

@@ -85,15 +85,18 @@ mod tests {
 
     #[test]
     fn the_header_decides_first_then_the_cookie_then_the_weight() {
-        // The canary has a header, a cookie and a weight of 20. Columns: the name (after `canary-`)
-        // and the value of one more annotation, the request's header, the request's cookie, and how
-        // many of 1,000 requests the canary gets.
+        // The canary has a header, a cookie and a weight of 20. Columns: one more `canary-`
+        // annotation and its value, the request's header and cookie, and the canary's share of
+        // 1,000 requests.
         for (name, value, header, cookie, expected) in [
+            // Without `always` or `never`, the weight decides: 20 of 100, and 20 of 1,000.
             ("weight-total", "", "", "", 200),
             ("weight-total", "1000", "other", "c=other", 20),
+            // The header overrides the cookie, and the cookie overrides the weight.
             ("weight-total", "0", "always", "c=never", 1000),
             ("weight-total", "", "never", "c=always", 0),
             ("weight-total", "", "", "a=b; c=always", 1000),
+            // With a value or a pattern, only a match counts, and `never` means nothing.
             ("by-header-value", "beta", "beta", "c=never", 1000),
             ("by-header-value", "beta", "never", "", 200),
             ("by-header-pattern", "b.ta|x", "a beta", "", 1000),

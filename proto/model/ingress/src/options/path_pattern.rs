@@ -1,9 +1,9 @@
 //! A path that ingress-nginx treats as a regular expression. It matches from the start of the
 //! decoded path, ignoring case.
 //!
-//! If the expression does not compile and its Ingress restricts access, the pattern is *closed*: it
-//! refuses every request that starts with its literal prefix. Otherwise a less specific rule would
-//! serve those requests without the restriction.
+//! A broken expression must not let requests bypass its Ingress's access restrictions by falling
+//! through to a wider rule. Such a pattern is *closed* instead: it refuses every request that
+//! starts with its literal prefix.
 
 use caravel_gateway::path::{decoded, normal};
 use caravel_gateway::pattern::{

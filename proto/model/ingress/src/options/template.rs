@@ -271,6 +271,7 @@ mod tests {
                 "$cookie_id $arg_c $http_x_tenant $remote_addr$http_absent",
                 "7 d t 192.0.2.1",
             ),
+            // `$10` is the group `$1` followed by a zero, and the missing group `$2` is empty.
             ("/$10$2", "/one0"),
             ("$http_long$http_long", "too long"),
             ("$ssl_client_cert", "not supported"),

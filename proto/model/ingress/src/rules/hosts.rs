@@ -2,12 +2,9 @@
 //!
 //! - Aliases, which are further hosts from `server-alias` or `from-to-www-redirect`.
 //! - Catch-all items, for redirects and nginx snippets that apply even if no path matches.
-//! - `LeftOut` items. Each stands for rules that have a *guard* (an access restriction) but are not
-//!   served, for example because they exceed the namespace's budget. Their requests get 403, so
-//!   that no less specific rule serves them without the guard.
+//! - `LeftOut` items, which return 403 for protected rules that cannot be served.
 //!
-//! A `Compiler` compiles one Ingress, and collects the result in `self.rules`. The host `ANY`
-//! stands for rules without a host.
+//! The result is collected in `self.rules`. The host `ANY` stands for rules without a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,9 +31,9 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Adds the catch-all items. A host without any path gets such an item if the proxy can respond
-    /// without a backend, as with a redirect. With a restrictive `server-snippet`, every host gets
-    /// one, because that snippet also applies to requests that match no path.
+    /// Adds a catch-all item for each host that has no paths, if the proxy can respond without a
+    /// backend, as with a redirect. With a restrictive `server-snippet`, every host gets one,
+    /// because that snippet also applies to requests that match no path.
     pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
         let options = self.rules.options.clone();
         let features = options.features.as_ref();
@@ -89,8 +86,11 @@ impl<'a> Compiler<'a> {
         });
     }
 
-    /// Adds `LeftOut` items for guarded rules that are not served. `served_count` is the number of
-    /// rules within the budget, or `None` if no part of the Ingress is served.
+    /// Refuses the requests for rules that have a *guard* (an access restriction) but are not
+    /// served. Otherwise an unprotected `/` could serve the requests for a protected `/admin`.
+    ///
+    /// `served_count` is the number of rules that fit into the namespace's memory budget, or `None`
+    /// if no part of the Ingress is served.
     pub(super) fn add_left_out_items(
         &mut self,
         ingress: &'a Ingress,
@@ -154,14 +154,14 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Refuses the requests to `host` that match no served path. The empty prefix covers every request,
-/// but a served rule wins if its path is longer than `path_length`. With 0, every served path wins.
+/// Refuses the requests to `host` that match no served path. A served path overrides an entry if it
+/// is longer than the entry's `path_length`, so every path overrides this one.
 fn refuse_unmatched<'a>(entries: &mut Entries<'a>, host: &'a str) {
     let (path_prefix, path_length) = ("", 0);
     entries.add(host, path_prefix, path_length);
 }
 
-/// Refuses every request to `host`. With the greatest `path_length`, no served rule wins.
+/// Refuses every request to `host`. No served path is long enough to override this entry.
 fn refuse_whole_host<'a>(entries: &mut Entries<'a>, host: &'a str) {
     let (path_prefix, path_length) = ("", usize::MAX);
     entries.add(host, path_prefix, path_length);

@@ -3,8 +3,8 @@
 //! header edits.
 //!
 //! The annotations run in nginx's order: the host's `server-snippet`s, the rule's
-//! `configuration-snippet`, `app-root` and redirects, and then `rewrite-target`. The two *snippet*
-//! annotations contain nginx configuration.
+//! `configuration-snippet`, `app-root` and redirects, and then `rewrite-target`. A *snippet* is
+//! nginx configuration in an annotation.
 //!
 //! The proxy calls `answer`, `rewrite`, `destination` and `edits` separately. No state is kept
 //! between these calls, so each runs the snippets again, and uses its own part of the `Outcome`.
@@ -25,8 +25,8 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// Each request has a `CpuBudget`, which limits the work of matching it. Routing a rewritten path
-/// takes this much from the budget. The cost is high, so that a request gets only a few lookups.
+/// The part of a request's `CpuBudget` that routing one rewritten path uses up. It is high, so that
+/// a request gets only a few such lookups.
 const LOOKUP_COST: usize = 80_000;
 const MAX_REQUEST_ID_BYTES: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -358,13 +358,12 @@ impl<'a> Route<'a> {
         ))
     }
 
-    /// Routes a rewritten path. Refuses the request with `Refusal::Closed` unless the path has a
-    /// rule that has a Service and is compatible with this rule.
+    /// Routes a rewritten path. Returns `Refusal::Closed` if the path has no rule, or if its rule
+    /// has no Service or fails [`Self::is_compatible_with`].
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
         let (new_path, _query) = run.url();
         let path = normal(new_path).into_owned();
-        // The rules for the other ways in which a backend might interpret the path must be
-        // compatible too.
+        // A backend might interpret the path differently, so check those interpretations too.
         let other_paths = other_readings(&path);
         run.spend(LOOKUP_COST * (1 + other_paths.len()))?;
         let are_others_compatible = other_paths

@@ -70,9 +70,9 @@ fn the_longest_expression_wins_for_every_spelling_of_a_path() {
         ingress("n/2", &[], &[("a/admin", "admin"), ("c/admin", "plain")]),
         ingress("n/3", &[GUARD], &[("c/v[0-9]/private", "private")]),
     ]);
-    // An expression must match from the start of the path, and ignores case. `/admin` is no
-    // expression and matches whole segments, so it misses `/adminer`. The path of `n/3` is read as
-    // an expression even without `use-regex`, because it is guarded.
+    // An expression matches from the start of the path, and ignores case. The plain path `/admin`
+    // matches only whole segments, so not `/adminer`. A guarded path, as in `n/3`, is read as an
+    // expression even without `use-regex`.
     #[rustfmt::skip] // a table
     check(&table, &[
         ("a/foo/bar/abc/d", "three"), ("a/foo/barn", "literal"), ("a/foo/x", "foo"), ("a/adminer", "all"),
@@ -157,9 +157,8 @@ fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
     }
 }
 
-/// The namespaces `n` and `m` share a host. `m`'s expression `/(.?){50}.*` matches every path, and
-/// is longer than `n`'s `/shop`. Between namespaces only an expression's literal start counts, here
-/// `/`, so `n` keeps its requests.
+/// The namespace `m` must not take `/shop` from `n` with the longer expression `/(.?){50}.*`.
+/// Between namespaces, only an expression's literal start counts, which here is `/`.
 #[test]
 fn a_regex_path_competes_with_other_namespaces_only_by_its_literal_prefix() {
     for host in ["", "a"] {

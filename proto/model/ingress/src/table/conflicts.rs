@@ -1,9 +1,9 @@
 //! Reports the rules of an Ingress that are not served because they conflict with other rules, and
 //! finds the Ingresses whose conflicts a change may affect.
 //!
-//! An Ingress is compiled into [`Rules`], with one [`Item`] for each host, path and so on. Items
-//! that want the same host or path share a [`Slot`] in the table's index. The earliest of them
-//! normally wins.
+//! An Ingress is compiled into [`Rules`], with one [`Item`] for each host, path and so on. The
+//! table's index files items under keys, called [`Slot`]s. Items that want the same host or path
+//! share a slot, and the earliest normally wins. Other slots only list related Ingresses.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -98,8 +98,8 @@ impl Table {
     /// removed from it.
     pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
         let namespace = &rules.name.namespace;
-        // A guard is an access restriction. It can affect other Ingresses on its host in two ways:
-        // it can make all their requests get 403 (`closes_hosts`), or turn off TLS passthrough.
+        // An access restriction (guard) can affect the other Ingresses on its host. It can turn off
+        // their TLS passthrough, or make all their requests get 403 (`closes_hosts`).
         let may_end_passthrough = self.passthrough_ingress_count > 0 && rules.has_guards();
         let affects_whole_hosts = rules.options.closes_hosts || may_end_passthrough;
         // Every Ingress in these slots is affected.
@@ -166,13 +166,12 @@ impl Table {
         segment_of(path).into()
     }
 
-    /// Whether adding or removing `item` may change what a catch-all reserves. `catch_all` is the
-    /// slot of a wildcard host, or of the prefix `/` without a host. `matched` lists the Ingresses
-    /// with a host or a path that the catch-all matches.
+    /// Whether adding or removing `item` may change what a catch-all reserves. A catch-all is a
+    /// wildcard host, or the prefix `/` without a host. `matched` lists the Ingresses under it.
     ///
-    /// A catch-all keeps other namespaces from later taking the hosts or paths that it matches. It
-    /// reserves them only if its namespace made the earliest claim in `matched`. So a change of the
-    /// catch-all itself, or of that earliest claim, can affect all Ingresses in `matched`:
+    /// A catch-all reserves all that it matches, but only if its namespace was the first in
+    /// `matched`. So only two items matter: the catch-all itself, and the earliest item in
+    /// `matched`.
     ///
     /// ```text
     /// namespace b claims x.test, and then a claims *.test: the wildcard reserves nothing
@@ -217,9 +216,8 @@ fn describe_conflict(winner: Claimant<'_>, rules: &Rules, item: &Item) -> Option
     Some("is not served: an older rule has it")
 }
 
-/// Whether two rules in one slot both get requests, so that there is no conflict. Different regular
-/// expressions share a slot if they differ only by a trailing slash, or if they have no host and
-/// begin with the same literal segments.
+/// Whether two rules in one slot both get requests, so that there is no conflict. This happens only
+/// with regular expressions: different ones can share a slot, such as `/v[0-9]` and `/v[0-9]/`.
 fn both_get_requests(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
     if winner.item.kind.rule() != item.kind.rule() {
         return true;
@@ -233,8 +231,6 @@ fn both_get_requests(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
         (false, true) => (rules, winner.rules),
         _ => return false,
     };
-    // The `wide` rule also matches the requests of the `narrow` rule. Normally the narrow rule
-    // keeps those requests, so both rules get some. But if only the wide rule restricts access, the
-    // wide rule takes them all.
+    // The narrow rule keeps its requests, unless only the wide rule restricts access.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

@@ -1,12 +1,9 @@
-//! Tests that a *guard*, an annotation that restricts access, protects at least the requests that
-//! it would protect in ingress-nginx. That can be more requests than the rule's path matches under
-//! the Ingress specification.
+//! Tests that an annotation that restricts access (a *guard*) protects at least the requests that
+//! it would protect in ingress-nginx. A rule without a guard is *open*.
 //!
-//! A rule without a guard is *open*. `GUARD` is one such restricting annotation, and `REGEX` turns
-//! on `use-regex`. `ingress` takes a name, annotations, and pairs of a URL and a Service. `check`
-//! takes pairs of a URL and its result: a Service, `404`, or `Closed` for a 403. Ingresses are
-//! named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path `/x` on the
-//! host `a`.
+//! `ingress("n/2", &[GUARD], &[("a/x", "web")])` builds an Ingress in the namespace `n` with a
+//! source IP allowlist. It routes the path `/x` on the host `a` to the Service `web`. It is newer
+//! than `n/1`. `check` asserts each URL's result: a Service, `404`, or `Closed` for a 403.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -34,6 +31,7 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
         (SPECIFIC, "/admin", "", "/x", "/admin.php", "guarded"),
         (SPECIFIC, "/admin", "", "/x", "/ADMIN", "open"),
         (SPECIFIC, "/admin/", "", "/x", "/admin.php", "open"),
+        // The longer path wins, whether it is open or guarded.
         (SPECIFIC, "/admin", "", "/adminer", "/adminer", "open"),
         (SPECIFIC, "/a/b", "", "/a", "/a/bc", "guarded"),
         // The other path types match as the Ingress specification says.
@@ -41,8 +39,8 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
         ("Exact", "/admin", "", "/x", "/admin/", "open"),
         // A rewrite to the rule's own path, here `/`, changes nothing.
         ("Exact", "/admin", REWRITE, "/", "/admin/", "open"),
-        // Any other rewrite, or `use-regex`, makes each path of the host a regular expression
-        // that ignores case.
+        // Any other rewrite, or `use-regex`, turns all paths of the host into regular expressions.
+        // They match a prefix of the request, and ignore case.
         ("Exact", "/admin", REWRITE, "/x", "/admin/", "guarded"),
         ("Exact", "/v[0-9]", REWRITE, "/x", "/v1", "guarded"),
         ("Prefix", "/admin", REWRITE, "/x", "/Admin.php", "guarded"),
@@ -55,15 +53,20 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
         (SPECIFIC, "/a.+d", REGEX, "/abc", "/abcd", "guarded"),
     ];
     let mut wrong = Vec::new();
-    for case @ (path_type, path, annotation, other, sent, expected) in cases {
+    for case @ (path_type, path, annotation, open_path, requested, expected) in cases {
         // A redirect counts as a guard too, because it keeps requests from the backend.
         for (host, guard) in [("a", GUARD), ("", GUARD), ("a", "temporal-redirect=/")] {
-            let [path, root, other] = [path, "/", other].map(|path| format!("{host}{path}"));
+            let [path, root, open_path] =
+                [path, "/", open_path].map(|path| format!("{host}{path}"));
             let table = Table::build(&[
                 with_path_type(path_type, ingress("n/2", &[guard], &[(&path, "guarded")])),
-                ingress("n/1", &[annotation], &[(&root, "open"), (&other, "open")]),
+                ingress(
+                    "n/1",
+                    &[annotation],
+                    &[(&root, "open"), (&open_path, "open")],
+                ),
             ]);
-            if table.route("a", sent).unwrap().service != expected {
+            if table.route("a", requested).unwrap().service != expected {
                 wrong.push(format!("{case:?} {host} {guard}"));
             }
         }
@@ -73,8 +76,8 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
 
 #[test]
 fn only_a_guarded_rule_matches_extra_paths_and_only_those_of_its_namespace() {
-    // As string prefixes, `/s` would match `/shop`, and `/a` would match `/about`. But `/s` belongs
-    // to another namespace, and `/a` is open. `app-root` adds only the exact path `/` to `n/3`.
+    // `/shop` starts with `/s`, but that guarded rule is in another namespace. `/about` starts with
+    // `/a`, but that rule is open. `app-root` makes `n/3` match `b/`, but not `b/x`.
     let table = Table::build(&[
         ingress("m/1", &[GUARD], &[("/s", "theirs")]),
         ingress("n/2", &[], &[("/", "open"), ("/a", "plain")]),
@@ -95,8 +98,8 @@ fn an_unsupported_host_wide_guard_closes_the_other_rules_of_its_namespace_on_tha
         ("auth-tls-verify-client=off", "open"),
         ("configuration-snippet=auth_request /a;", "open"),
     ] {
-        // `n/1` shares its hosts. The annotation of `n/2` may close only the rules of `n` on the
-        // host `a`, and not the rule of `m/3`. That of `o/4` must not close the rule of `n` on `b`.
+        // `n/1` shares its hosts with other namespaces. The annotation may close only rules of its
+        // own namespace and host: `n/2` must not close `a/guest`, and `o/4` must not close `b/`.
         let mut open = ingress("n/1", &[], &[("a/", "open"), ("a/x", "open"), ("b/", "b")]);
         open.metadata.annotations =
             Some([("ingress.caravel.io/shared-with".into(), "*".into())].into());
@@ -124,7 +127,7 @@ fn an_unsupported_host_wide_guard_closes_the_other_rules_of_its_namespace_on_tha
 fn a_guard_applies_however_the_path_is_percent_encoded() {
     for annotation in ["", REGEX] {
         // Columns: the guarded rule's URL, and a request that it must match.
-        for (url, sent) in [
+        for (url, requested) in [
             ("a/my%20files", "a//%6dy%20files/a"),
             ("a/caf%c3%a9", "a/caf%C3%A9.php"),
             ("a/büro", "a/b%c3%bcro"),
@@ -134,7 +137,7 @@ fn a_guard_applies_however_the_path_is_percent_encoded() {
                 ingress("n/1", &[], &[("a/", "open")]),
                 ingress("n/2", &[GUARD, annotation], &[(url, "guarded")]),
             ]);
-            check(&table, &[(sent, "guarded")]);
+            check(&table, &[(requested, "guarded")]);
         }
     }
 }
@@ -175,7 +178,7 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
         );
         // Columns: an Ingress whose rule for a.t/admin is not served, and whether that Ingress
         // still owns the host.
-        for (left_out, claims_host) in [
+        for (unserved, claims_host) in [
             (over_budget(with_rule("a.t/admin"), 0), false),
             (over_budget(with_rule("a.t/adm.*"), 1), false),
             (over_budget(many_hosts, 0), false),
@@ -184,16 +187,15 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
         ] {
             // Unserved rules are not charged to the budget, so even the 26 rules of `many_hosts`
             // must compile to few items.
-            assert!(Rules::of(&left_out).unwrap().items.len() <= 8);
+            assert!(Rules::of(&unserved).unwrap().items.len() <= 8);
             for open_url in ["a.t/", "*.t/", "/"] {
                 let table = Table::build([
                     &ingress("n/1", &[], &[(open_url, "open"), ("c.u/", "other")]),
-                    &left_out,
+                    &unserved,
                 ]);
-                // The namespace `m` owns a.t if its Ingress claims that host and `n` has no rule
-                // for exactly a.t. (A rule for `*.t` or without a host reserves nothing here,
-                // because these Ingresses lack the API server's record of who claimed a host
-                // first.) Requests for a.t then get 404, and do not fall back to the rules of `n`.
+                // If the namespace `m` owns a.t, its requests get 404 instead of reaching `n`. Only
+                // a rule for exactly a.t keeps the host for `n`: a wildcard would need the API
+                // server's record of who claimed it first, which these Ingresses lack.
                 let is_owned_by_m = claims_host && name == "m/2" && open_url != "a.t/";
                 check(
                     &table,

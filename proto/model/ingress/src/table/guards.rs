@@ -1,7 +1,7 @@
-//! A *guard* is an Ingress annotation that restricts access. This part of the routing `Table` keeps
-//! requests from bypassing a guard through a less specific, unguarded rule. In ingress-nginx a
-//! guarded rule often matches more requests than the Ingress API requires. Those requests must stay
-//! guarded after a migration:
+//! Keeps requests from bypassing a *guard*, which is an Ingress annotation that restricts access.
+//!
+//! In ingress-nginx, a guarded rule often matches more requests than the Ingress API requires.
+//! Those requests must stay guarded after a migration, even if an unguarded rule matches them too:
 //!
 //! ```text
 //! /admin (guarded, ImplementationSpecific) and / (unguarded): /administrator goes to /admin
@@ -36,8 +36,8 @@ use crate::tenancy::claims::Rank;
 const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
-    /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
-    /// or a refusal.
+    /// Returns the final route for a request that has matched the rule `found`. That is `found`
+    /// itself, a guarded rule that ingress-nginx would prefer, or a refusal.
     ///
     /// `found.ingress_host` differs from the request's `host` for a wildcard or an alias.
     pub(super) fn apply_guards<'a>(
@@ -92,8 +92,7 @@ impl Table {
         let path = path.map(decoded);
         let wildcard = wildcard_of(host);
         // A left-out rule could win only if its host is at least as specific as that of `found`.
-        // `ANY` holds the rules without a host. `SEVERAL_HOSTS` holds the entries that each stand
-        // for left-out rules of several hosts, so it is always checked.
+        // The key `SEVERAL_HOSTS` has rules that were merged across hosts, so it always counts.
         let mut hosts = vec![SEVERAL_HOSTS, host];
         let found_has_exact_host = *found.item.host == *host;
         if !found_has_exact_host {
@@ -111,7 +110,6 @@ impl Table {
             let has_path = found.item.path().is_some();
             decoded(found.path()).len().max(usize::from(has_path))
         };
-        // Each entry is one rule (`item`) of a compiled Ingress (`rules`).
         for (checked, entry) in entries.enumerate() {
             let Kind::LeftOut(rule) = &entry.item.kind else {
                 continue;
@@ -162,17 +160,16 @@ impl Table {
         } else {
             &*found.item.host
         };
-        let narrower =
-            self.narrower_guard(&found, Scope::in_namespace(namespace, host), host, path);
-        narrower
+        let preferred =
+            self.find_guarded_rule(&found, Scope::in_namespace(namespace, host), host, path);
+        preferred
             .filter(|route| !route.backend.options.has_guards_of(&found.backend.options))
             .unwrap_or(found)
     }
 
-    /// The guarded rule that ingress-nginx would prefer to `found`: the longest one that matches,
-    /// and among equally long ones the oldest. If there is none and `found` is unguarded, it
-    /// returns a newer guarded rule for the same path.
-    fn narrower_guard(
+    /// Searches the guarded rules of `host` for the one that ingress-nginx would prefer to `found`.
+    /// The longest matching path wins, and then the oldest rule.
+    fn find_guarded_rule(
         &self,
         found: &Route<'_>,
         scope: Scope<'_>,
@@ -196,8 +193,8 @@ impl Table {
                 let is_same_path = item.kind.rule() == found.item.kind.rule();
                 let competes = || {
                     if is_same_path {
-                        // A rule for the same path is the last resort. It replaces only an
-                        // unguarded `found`, and only while no other rule has been chosen.
+                        // As a last resort, a guarded rule replaces an unguarded one for the same
+                        // path, even if the guarded rule is newer.
                         best.is_none() && !found.backend.options.is_guarded()
                     } else {
                         // Another path must not rank lower, and never replaces an exact match.

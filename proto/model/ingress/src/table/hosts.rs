@@ -1,12 +1,8 @@
-//! The parts of the routing `Table` for ingress-nginx annotations that affect a whole host: aliases
-//! (further hosts from `server-alias` or `from-to-www-redirect`), `server-snippet` and
-//! `ssl-passthrough`. One Ingress sets them for all rules of its namespace on that host.
+//! Applies the ingress-nginx annotations that affect a whole host: aliases (`server-alias` and
+//! `from-to-www-redirect`), `server-snippet` and `ssl-passthrough`. One Ingress sets them for all
+//! rules of its namespace on that host.
 //!
-//! A host is *owned* by the namespace that first named it in an Ingress. The owner can *share* the
-//! host with other namespaces, whose rules for it are then served too.
-//!
-//! A [`Claimant`] is a compiled Ingress (`rules`) with one of its paths or hosts (`item`). The
-//! table's `index` lists claimants under keys of the type [`Slot`], such as "aliases on this host".
+//! The namespace that first named a host in an Ingress owns it, and may share it with others.
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -22,9 +18,9 @@ use crate::rules::{Kind, Rules};
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// Returns the Ingress that declares a host to be an alias, if any. `owner` gives the host and
-    /// the namespace that owns it, and only that namespace is searched. As in ingress-nginx, a host
-    /// with rules of its own is not an alias.
+    /// Returns the Ingress that declares `owner`'s host to be an alias. A [`Claimant`] is an
+    /// Ingress (`rules`) with one of its hosts or paths (`item`). Only the owner's namespace is
+    /// searched. As in ingress-nginx, a host with rules of its own is not an alias.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::in_namespace(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
@@ -129,9 +125,8 @@ impl Table {
             .then_some(route)
     }
 
-    /// Whether `host` has a guard besides those of `route`. It can come from an Ingress with
-    /// different guards, from a server snippet, or from a guarded rule that is left out of the
-    /// table as invalid or too large.
+    /// Whether `host` has access restrictions besides those of `route`. They can come from another
+    /// Ingress, from a server snippet, or from a rule that is left out as invalid or too large.
     fn has_other_guard(&self, route: &Route<'_>, host: &str) -> bool {
         let options = &route.backend.options;
         let namespace = route.backend.ingress.namespace.as_str();

@@ -1,10 +1,9 @@
 //! A sorted index that finds the Ingresses which claim a host, a path or a certificate. Adding an
 //! Ingress touches only that Ingress's entries.
 //!
-//! An Ingress is compiled into [`Rules`], which consist of [`Item`]s, such as one path on one host.
-//! Each item competes for a [`Slot`], such as that path. The index is one set of entries, sorted by
-//! slot and then by [`Rank`], which is usually the revision at which the item was added. So the
-//! earliest item of a slot comes first:
+//! An Ingress is compiled into [`Rules`], a list of [`Item`]s such as one path on one host. The
+//! index files each item under a [`Slot`], the host or path that the item competes for. Within a
+//! slot, the earliest item comes first (it has the lowest [`Rank`]):
 //!
 //! ```text
 //! slot                                 entries
@@ -37,7 +36,7 @@ pub(super) enum Slot<'a> {
     Host(&'a str),
     /// A wildcard host, by its parent domain.
     Wildcard(&'a str),
-    /// Lists the Ingresses that name this wildcard or a host that the wildcard matches.
+    /// Lists the Ingresses that name this wildcard, such as `*.a.test`, or a host that it matches.
     Domain(&'a str),
     /// Lists the Ingresses with hostless paths.
     Hostless,
@@ -53,14 +52,14 @@ pub(super) enum Slot<'a> {
     Guarded(Scope<'a>),
     /// Lists the Ingresses with a host-wide guard that the proxy cannot enforce.
     Closed(Scope<'a>),
-    /// Lists the Ingresses with a `server-snippet`. The rank is the snippet's hash, so
-    /// [`Index::distinct_claimants`] yields equal snippets only once.
+    /// Lists the Ingresses with a `server-snippet`. These entries are ranked by the snippet's hash,
+    /// not by age, so that equal snippets are adjacent and duplicates can be skipped.
     Snippets(Scope<'a>),
     /// Lists a namespace's Ingresses that [have guards](Rules::has_guards).
     Guards(&'a str),
     /// Lists a namespace's Ingresses with guarded rules that are not served.
     HasLeftOut(&'a str),
-    /// The guarded rules on one host that are not served.
+    /// The guarded rules on one host that are *left out*, which means not served.
     LeftOut(Scope<'a>),
     /// An additional host name from the annotation `server-alias`.
     Alias(Scope<'a>),
@@ -68,15 +67,12 @@ pub(super) enum Slot<'a> {
     /// paths on that host.
     Unmatched(Scope<'a>, bool),
     /// A regular expression in a rule with a host. The [`Claim`] is the rule's path and path type.
-    /// A hostless expression competes for a path prefix instead, namely its leading literal
-    /// segments.
     Pattern(Scope<'a>, Claim<'a>),
     /// A path of a canary Ingress, which takes a part of another Ingress's traffic.
     Canary(Scope<'a>, Claim<'a>),
     /// A path of the type `Exact`.
     Exact(Scope<'a>, &'a str),
-    /// A path of the type `Prefix` has no variant of its own. [`Scope::prefixes`] computes its key
-    /// by hashing this slot with each segment of the path in turn.
+    /// The seed from which [`Scope::prefixes`] computes the key of each path of the type `Prefix`.
     Prefixes(Scope<'a>),
     /// The default backend.
     Default(Scope<'a>),
@@ -123,7 +119,7 @@ impl<'a> Slot<'a> {
             Claim::PathPrefix(text) => (scope.prefix(text), text),
             _ => return vec![Slot::Default(scope).into()],
         };
-        // A hostless expression is stored under the prefix of its leading literal segments.
+        // A hostless expression is filed under its literal prefix, such as `/a` for `/a/v[0-9]`.
         let Scope(_, host) = scope;
         let hostless = scope.prefixes(text).filter(|_| host == ANY);
         let patterns = hostless.chain([Slot::Pattern(scope, rule).into()]);
@@ -394,9 +390,8 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         .options
         .server_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
-    // An alias inherits the snippet and the host-wide guards of its target host, so they are not
-    // indexed under the alias's name. If that name has rules of its own, the alias is ignored, and
-    // the snippet and guards must not affect those rules.
+    // Do not index the snippet or the host-wide guards under an alias's name, where they would also
+    // affect any rules that the name has of its own. An alias inherits them from its target host.
     let aliases = rules
         .items
         .iter()

@@ -96,10 +96,10 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
         for _ in 0..INTRUSIONS_PER_SEED {
             let line = intrusion(random);
             cluster.write(&line);
-            // A Gateway or route in another namespace also claims a hostname on ports 80 and 443,
-            // which Gateways share with Ingresses. The claim with the lowest revision wins. Some
-            // wildcard claims get the huge offset `YIELDING`, and then lose to every Ingress that
-            // names a matching host.
+            // A Gateway or route in another namespace claims a hostname too, on the ports that
+            // Gateways share with Ingresses. The claim with the lowest revision wins. The
+            // controller adds the huge offset `YIELDING` to some wildcards, such as `*.com`, so
+            // test both cases.
             let claimed = host_or_address(random);
             let yields = claimed.starts_with('*') && random.random();
             let revision = cluster.revision + if yields { YIELDING } else { 0 };

@@ -1,19 +1,17 @@
 //! Decides which namespace owns a host of an Ingress, or a path in a rule without a host.
 //!
-//! An Ingress *claims* each such host or path. The earliest claim wins, which is the one with the
-//! lowest `Rank`. The routing table's index keeps all claimants of one host or path under one key,
-//! their `Slot`.
+//! An Ingress *claims* each such host or path. A claim's `Rank` says when it was made, and the
+//! earliest claim wins.
 //!
-//! A wildcard or prefix that also matches a narrower claim is a *cover* of that claim. A cover
-//! usually reserves all that it matches for its namespace. For the namespaces `a` and `b`:
+//! A wildcard or a path prefix that matches a narrower claim is a *cover* of that claim. A cover
+//! usually *reserves* all that it matches for its own namespace. It reserves nothing if another
+//! namespace used the domain first, so that one tenant cannot block a shared domain. Such a cover
+//! is *idle*. For the namespaces `a` and `b`:
 //!
 //! ```text
-//! a claims *.test, then b claims x.test: a serves x.test
-//! b claims x.test, then a claims *.test: b serves x.test, and *.test reserves nothing
+//! a claims *.test, then b claims x.test: *.test reserves x.test, so a serves it
+//! b claims x.test, then a claims *.test: *.test is idle, so b serves x.test
 //! ```
-//!
-//! In the second case the cover is *idle*, because another namespace used the domain first.
-//! Otherwise one tenant could block a shared domain for all others.
 
 use caravel_gateway::path::normal;
 
@@ -23,13 +21,8 @@ use crate::rules::wildcard_of;
 use crate::tenancy::claims::{Claim, Rank};
 
 impl Table {
-    /// Returns the rank that a namespace's new claim gets instead of the current time, if any. It
-    /// is the first of these that exists:
-    ///
-    /// 1. The rank of the same claim in another Ingress of the namespace. The namespace can thus
-    ///    move a host from one Ingress to another while a second namespace waits for that host.
-    /// 2. The rank of the namespace's own cover that reserves the claim, if the slot has no winner.
-    /// 3. The rank just before the idle covers of other namespaces.
+    /// Backdates a namespace's new claim: returns the earlier rank that the claim inherits, or
+    /// `None` if it ranks by the current time.
     pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
         let hostless = Scope::HOSTLESS;
         // Paths are compared in their canonical spelling.
@@ -42,7 +35,8 @@ impl Table {
             Claim::PathPrefix(_) => Claim::PathPrefix(&path),
             other => other,
         };
-        // `covers` lists the widest first, so the last one is the narrowest.
+        // A *slot* is the index key under which all claimants of one host or path are listed.
+        // `covers` lists the widest cover first.
         let (slot, covers): (Key, _) = match claim {
             Claim::Host(host) => (Slot::host(host).into(), Vec::from_iter(self.wildcard(host))),
             Claim::ExactPath(path) => (Slot::Exact(hostless, path).into(), self.prefixes(path)),
@@ -51,9 +45,12 @@ impl Table {
             Claim::DefaultCertificate => (Slot::Certificate(hostless).into(), Vec::new()),
         };
         let is_own = |claimant: &Claimant<'_>| claimant.namespace() == namespace;
+        // Another Ingress of the namespace has the same claim. Sharing its rank lets the namespace
+        // move a host between two Ingresses while another namespace waits for that host.
         if let Some(same_claim) = self.index.distinct_claimants(slot).find(is_own) {
             return Some(same_claim.rank);
         }
+        // The namespace's own cover has reserved this host or path, and nobody has won it yet.
         if let Some(narrowest) = covers.last()
             && is_own(narrowest)
             && self.winner(slot, &covers).is_none()
@@ -64,13 +61,12 @@ impl Table {
         self.before_idle_covers(namespace, claim, slot, &covers)
     }
 
-    /// The rank just before the earliest idle cover of another namespace. Returns `None` if there
-    /// is no such cover, if the slot already has a claimant, or if a cover blocks the claim.
+    /// The rank just before the earliest idle cover of another namespace. This keeps the claim safe
+    /// if that cover stops being idle. For example:
     ///
-    /// For example, `a` claims `*.test`, which is idle because `b` has claimed `x.test` before. `b`
-    /// then claims `y.test`, and deletes `x.test`. Now the wildcard is the oldest claim in the
-    /// domain, and would take `y.test` away from `b`. Ranking `y.test` before the wildcard prevents
-    /// that.
+    /// 1. `b` claims `x.test`. Then `a` claims `*.test`, which is idle.
+    /// 2. `b` claims `y.test`, which gets the rank just before `*.test`.
+    /// 3. `b` deletes `x.test`. Without that rank, `*.test` would now take `y.test` away from `b`.
     fn before_idle_covers(
         &self,
         namespace: &str,
@@ -86,8 +82,8 @@ impl Table {
         if is_blocked || self.index.first(slot).is_some() {
             return None;
         }
-        // `covers` has only the current winner of each wildcard or prefix. A losing claimant takes
-        // over when the winner is deleted, so the new claim must rank before the losers too.
+        // Search all claimants of each wildcard or prefix, not only its winner in `covers`, because
+        // a loser takes over when the winner is deleted.
         let cover_slots: Vec<Key> = match claim {
             Claim::Host(host) => vec![Slot::host(&wildcard_of(host)?).into()],
             Claim::ExactPath(path) | Claim::PathPrefix(path) => {
@@ -178,8 +174,8 @@ impl Table {
     }
 
     /// Whether the cover is not idle. A wildcard reserves only if its namespace made the first
-    /// claim in that domain. The prefix `/`, whose path is empty, reserves only if its namespace
-    /// made the first hostless claim. Longer prefixes always reserve.
+    /// claim in that domain. Likewise, the prefix `/` (stored as an empty path) reserves only if
+    /// its namespace made the first claim without a host. Longer prefixes always reserve.
     fn reserves(&self, cover: &Claimant<'_>) -> bool {
         let all_matched_claims = match cover.item.path() {
             // A cover without a path is a wildcard host.
@@ -191,9 +187,8 @@ impl Table {
         first.is_some_and(|first| first.namespace() == cover.namespace())
     }
 
-    /// Whether the cover allows this narrower claim. A claim that an older release stored has a
-    /// `Rank::Created`. Such a claim is always allowed, because covers reserved nothing in that
-    /// release.
+    /// Whether the cover allows this narrower claim. `Rank::Created` marks a claim from an older
+    /// release, in which covers reserved nothing, so such a claim is always allowed.
     fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
         matches!(claimant.rank, Rank::Created(_)) || self.is_open_to(cover, claimant.namespace())
     }

@@ -130,25 +130,33 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("a/1 a.t/ share=b; b/1 a.t/x; c/1 a.t/x/y", "a.t/x/y", "b", "c/1"),
         ("a/1 a.t/ share=*; b/1 a.t/", "a.t/", "a", "b/1"),
         ("a/1 a.t/; b/1 a.t/x share=*", "a.t/x", "a", "b/1"),
-        // An alias is claimed like any other host.
+        // An alias is claimed like any other host, and the claim survives edits.
         ("b/1 b.t/; a/1 a.t/; b/1 b.t/ alias=a.t", "a.t/", "a", "b/1"),
         ("a/1 a.t/ alias=x.t; b/1 x.t/; a/1 a.t/ alias=c.t,x.t", "x.t/", "a", "b/1"),
         ("a/1 a.t/ alias=x.t; b/1 x.t/; a/1 x.t/", "x.t/", "a", "b/1"),
+        // An alias that an older release stored makes no claim.
         ("b/1 b.t/ alias=a.t old; a/1 a.t/; b/1 b.t/ alias=a.t", "a.t/", "a", "b/1"),
+        // An alias of another namespace's host does not expose that namespace's rules.
         ("a/1 a.t/; b/1 a.t/x alias=b.t", "b.t/", "404", "b/1"),
         // `/%61` and `//%61` are spellings of `/a`, and make the same claim.
         ("a/1 /a; b/1 //%61/x", "h/a/x", "a", "b/1"),
         ("a/1 /a; b/1 /a; a/2 /%61; a/1", "h/a", "a", "b/1"),
-        // A wildcard reserves its hosts only if its namespace was the first in that domain.
+        // A wildcard reserves the hosts one level below it, unless it is shared.
         ("a/1 *.t/; b/1 x.t/", "x.t/", "a", "b/1"),
         ("a/1 *.t/; b/1 x.y.t/", "x.y.t/", "b", ""),
         ("a/1 *.t/ share=c,b; b/1 x.t/", "x.t/", "b", ""),
         ("a/1 *.t/ share=b; b/1 x.t/; a/2 x.t/", "x.t/", "b", "a/2"),
+        // Ending the sharing takes the host back.
         ("a/1 *.t/ share=b; b/1 x.t/; a/1 *.t/", "x.t/", "a", "b/1"),
+        // The owner keeps a reserved host when it narrows its wildcard to that host.
         ("a/1 *.t/; b/1 x.t/; a/1 x.t/", "x.t/", "a", "b/1"),
+        // A wildcard reserves nothing if another namespace was in the domain first. `c` keeps its
+        // host even after that first namespace has left.
         ("b/1 x.t/; a/1 *.t/; c/1 y.t/", "y.t/", "c", ""),
         ("b/1 x.t/; a/1 *.t/; c/1 y.t/; b/1", "y.t/", "c", ""),
+        // `m` waits for the wildcard. Inheriting it does not take away a host that `c` already has.
         ("a/1 *.t/ share=*; m/1 *.t/; c/1 y.t/; a/1", "y.t/", "c", ""),
+        // A waiting namespace does not weaken the owner's reservation.
         ("a/1 *.t/; m/1 *.t/; c/1 y.t/", "y.t/", "a", "c/1 m/1"),
         // In rules without a host, a prefix reserves the paths below it in the same way.
         ("a/1 /a; b/1 /b", "h/b", "b", ""),
@@ -158,6 +166,7 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("b/1 /a/x; a/1 /a", "h/a/x", "b", ""),
         ("a/1 /; b/1 /b", "h/b", "a", "b/1"),
         ("a/1 / share=*; b/1 /b; c/1 /b/c", "h/b/c", "b", "c/1"),
+        // Like a wildcard, `/` reserves nothing if another namespace had a path first.
         ("b/1 /b; a/1 /; c/1 /c", "h/c", "c", ""),
         ("b/1 /b; a/1 /; c/1 /c; b/1", "h/c", "c", ""),
         ("b/1 /b; a/1 /; d/1 /c/x; c/1 /c", "h/c/x", "d", ""),

@@ -45,10 +45,9 @@ impl Table {
             })
         }));
         let decoded_path = decoded(path);
-        // `found` has at most one route per namespace, and `route.path()` is its literal prefix. If
-        // an expression ran out of CPU budget, its route is in `found` too, marked to refuse the
-        // request. That expression may be for an unrelated path, so prefer the routes whose literal
-        // prefix matches. Among those, prefer an exact path, and then the longest prefix.
+        // `route.path()` is the literal prefix. It may fail to match, because `found` also has the
+        // expressions that ran out of CPU budget. Their routes refuse the request, so they must not
+        // beat a route whose prefix matches.
         let specificity = |route: &Route<'_>| {
             let prefix_matches = starts_with(&decoded_path, route.path());
             let is_exact = matches!(route.item.kind, Kind::Exact(..));

@@ -28,7 +28,7 @@ impl Table {
             Some(owner) => (owner, host),
             None => (self.index.first(Slot::Hostless)?, ANY),
         };
-        // If the first Ingress for the host is also the last, it is the only one.
+        // Give up if that Ingress is large, or if another Ingress has rules for the host too.
         if first.rules.items.len() > MAX_ITEMS || !self.index.is_last(first) {
             return None;
         }
@@ -44,7 +44,7 @@ impl Table {
                 Kind::Prefix(text, _) if is_below(&**text) => text.len(),
                 _ => continue,
             };
-            // An exact match wins, then the longest prefix, and then the lowest rank.
+            // An exact match wins, then the longest prefix, and then the oldest rule (lowest rank).
             let order = (length, Reverse(item.rank));
             if best.is_none_or(|(best, _)| order > best) {
                 best = Some((order, item));

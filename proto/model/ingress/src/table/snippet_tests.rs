@@ -172,6 +172,7 @@ fn headers_are_edited() {
         ("proxy_set_header Host 'a b'; proxy_set_header A $server_port;", REQUEST, "host: a", "host: a|a: 8443"),
         ("upstream-vhost=$service_name.$namespace:$service_port", REQUEST, "host: a", "host: web.n:80"),
         ("proxy-redirect-from=http://b/|proxy-redirect-to=https://$host/", 302, "location: http://b/c|refresh: 1; url=http://b/", "location: https://a.test/c|refresh: 1; url=https://a.test/"),
+        // The Ingress's own redirect (`temporal-redirect`) is not rewritten.
         ("proxy-redirect-from=/|proxy-redirect-to=/a/|temporal-redirect=/a/", 302, "location: /a/", "location: /a/"),
         ("proxy-cookie-path=/ /app/|proxy-cookie-domain=b $host", 200, "set-cookie: path=/; Path=/c; Domain=.B", "set-cookie: path=/; Path=/app/c; Domain=a.test"),
     ];

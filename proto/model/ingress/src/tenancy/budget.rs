@@ -3,8 +3,8 @@
 //! rules of an Ingress are *served* in order until the budget is used up, and the rest are ignored.
 //!
 //! No cost may rise in a later release, or an upgrade would stop serving rules of a namespace whose
-//! budget is full. Charging for nginx snippets and host aliases, which were added later, would
-//! have raised costs, so they have a [separate budget](crate::tenancy::extras).
+//! budget is full. That is why nginx snippets and host aliases have a
+//! [separate budget](crate::tenancy::extras).
 
 use std::collections::HashSet;
 
@@ -77,9 +77,8 @@ pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usiz
     Some(fitting_rules)
 }
 
-/// Whether the Ingress was stored by a release without budgets. Later releases record in an
-/// annotation the revision that added each host, which is called the host's *rank*. If that
-/// annotation is missing, `claims::ranks` returns the Ingress's creation time instead.
+/// Whether the Ingress was stored by a release without budgets. Those releases did not record when
+/// each host was added (its *rank*), so `claims::ranks` falls back to the creation time.
 fn predates_budgets(ingress: &Ingress) -> bool {
     let mut ranks = claims::ranks(ingress).into_values();
     ranks.any(|rank| rank == claims::created(ingress))

@@ -22,9 +22,9 @@ use crate::tenancy::served;
 /// `RANKxCOUNT`. `r812x2,t1767225600x1,newx1` means two claims from revision 812, one claim that
 /// ranks by a creation time, and one claim from the latest write.
 ///
-/// The rank of each alias follows as a run with count 0. Earlier releases, which have no aliases,
-/// ignore such runs. Every release overwrites this annotation on each write. So a tenant cannot
-/// forge an alias's rank, even by writing through a server of an earlier release (ADR 78).
+/// The rank of each alias follows as a run with count 0, which releases without aliases ignore.
+/// Keeping these ranks in the same annotation prevents forgery, because even those releases
+/// overwrite it on each write (ADR 78).
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
 /// The rank of a claim from the latest write. It stands for the object's `resourceVersion`, which
 /// is not known before the object is stored.
@@ -187,8 +187,8 @@ pub fn has_new(ingress: &Ingress) -> bool {
 }
 
 /// Writes the annotation on `new`, overwriting what the client sent. The claims of `old` keep their
-/// ranks. For a new claim, `inherited` returns the rank with which the namespace has already made
-/// the same claim. If there is no such rank, the claim gets the revision of this write:
+/// ranks. A new claim gets the rank from `inherited` if the namespace has made that claim before,
+/// and otherwise the revision of this write:
 ///
 /// ```text
 /// revision 5 creates the Ingress with a.test:  newx1

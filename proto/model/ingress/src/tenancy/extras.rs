@@ -1,7 +1,7 @@
-//! The budget for the *extras* of a namespace's Ingresses. Extras are snippets (nginx configuration
-//! in an annotation) and aliases (further hosts from an annotation). They have a memory budget of
-//! their own, so that they never use up the namespace's main budget, which is for its rules (ADR
-//! 46). Costs are estimates in bytes.
+//! Limits the memory that a namespace's Ingresses spend on *extras*: snippets (nginx configuration
+//! in an annotation) and aliases (further hosts from an annotation). Extras have their own budget,
+//! so that they cannot use up the main budget, which is for rules (ADR 46). Costs are estimates in
+//! bytes.
 //!
 //! If an Ingress exceeds the budget for extras, its extras are disabled. Its aliases are then
 //! ignored. A snippet cannot be ignored safely, because it may restrict access. So an Ingress with

@@ -1,10 +1,10 @@
 //! Runs *snippets*, the nginx configuration in an Ingress's annotations, for one request.
 //!
 //! A backend might interpret a path in several ways, for example with `%2F` as a slash. Each such
-//! interpretation of the path gets its own [`Run`]. A *rule* is an Ingress rule. All text that is
-//! matched or copied is charged to the request's [`CpuBudget`].
+//! interpretation of the path gets its own [`Run`]. All text that is matched or copied is charged
+//! to the request's [`CpuBudget`].
 //!
-//! The entry points are `server_snippet` and `rule_snippet`. They use these methods:
+//! `server_snippet` runs a host's snippet, and `rule_snippet` that of an Ingress rule. They use:
 //!
 //! - `run_block` applies a block's `allow` and `deny` list, runs its *steps* (`return`, `rewrite`,
 //!   `set` and `if`), and adds its header edits. An `if` calls `run_block` again.
@@ -23,7 +23,7 @@ use crate::options::template::{CAPTURE_GROUPS, Template, Variables};
 
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;
-/// The minimum length with which `select_location` considers every prefix.
+/// The argument that makes `select_location` consider prefixes of any length.
 const ANY_LENGTH: usize = 0;
 
 /// The kind of text that a regular expression is matched against.
@@ -108,8 +108,8 @@ impl<'a> Run<'a> {
         Ok(self.run_location(snippet, "")?.unwrap_or(Flow::Continue))
     }
 
-    /// Runs a `server-snippet`. In nginx, the matched rule is itself a location with the prefix
-    /// `rule_path`, and the longest prefix wins. So the snippet's shorter prefixes are ignored.
+    /// Runs a `server-snippet`. `rule_path` is the path of the matched Ingress rule. In nginx that
+    /// rule is a `location` too, so it wins over the snippet's locations with a shorter prefix.
     pub fn server_snippet(&mut self, snippet: &Snippet, rule_path: &str) -> Result<Flow, Refusal> {
         self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
         let flow = self.run_block(&snippet.block)?;
@@ -210,9 +210,8 @@ impl<'a> Run<'a> {
         if block.content_type.is_some() {
             self.content_type.clone_from(&block.content_type);
         }
-        // The edits must end up in this order: the earlier ones, this block's, and then those of
-        // nested `if` blocks. But this block's headers can be expanded only after the steps have
-        // set the variables. So collect the edits of the steps separately, and append them last.
+        // The steps run first, because this block's headers may use variables that they set. But
+        // the edits of nested `if` blocks belong after this block's, so they are appended last.
         let earlier_edits = std::mem::take(&mut self.edits);
         let flow = self.run_steps(steps)?;
         let edits_of_steps = std::mem::replace(&mut self.edits, earlier_edits);
