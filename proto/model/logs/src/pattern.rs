@@ -59,7 +59,7 @@ impl Pattern {
             regex::escape(&self.text)
         };
         let flags = if self.ignore_case { "(?i)" } else { "" };
-        // Count the large classes that need case folding. Here, `\w` and negated classes count too.
+        // Count the large Unicode classes that must ignore case, including `\w` and `[^...]`.
         let folded = caravel_cel::folded_classes(&format!("{flags}{source}"), &[r"\w", "[^"]);
         if self.is_regex && folded > MAX_FOLDED_CLASSES {
             return Err(PatternError::TooManyClasses);
