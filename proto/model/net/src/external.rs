@@ -88,8 +88,8 @@ pub fn record(
         new_keys.contains(key) || (is_special && !new_keys.is_empty())
     });
     let has_added = !new_keys.is_subset(&old_keys);
-    // A new Service's claims date from its creation, and need no entries. If such a Service gets an
-    // `INGRESS` entry below, that entry has the time 0, which is earlier than all of the claims.
+    // A new Service's claims date from its creation, and need no entries. The 0 is for its
+    // `INGRESS` entry, which must be older than those claims so that they lose to the proxy.
     let claimed_at = if old.is_some() { now } else { 0 };
     if old.is_some() {
         entries.extend(
@@ -110,8 +110,8 @@ pub fn record(
         // The Service does not compete with the Ingress proxy.
         entries.remove(INGRESS);
     } else if has_added {
-        // The new claims lose to the proxy. An existing `INGRESS` entry keeps its time. With a
-        // later time, claims that have already lost would seem older than the Ingresses, and win.
+        // The new claims lose to the proxy. An existing `INGRESS` entry must keep its time, because
+        // a later time would let the claims that have already lost win again.
         entries.entry(INGRESS.to_owned()).or_insert(claimed_at);
     }
     write_annotation(new, &entries);
@@ -135,10 +135,10 @@ fn write_annotation(service: &mut Service, entries: &BTreeMap<String, i64>) {
         .insert(ANNOTATION.to_owned(), text.join(","));
 }
 
-/// The annotation keys for the Service's external IPs and, if it has any, for its ports. An address
-/// that nodes do not forward, such as one of a headless Service, is left out. Otherwise a
-/// Service could list an address without using it, wait until another Service uses the address, and
-/// then take it over with the older claim.
+/// The annotation keys for the Service's external IPs and, if it has any, for its ports.
+///
+/// An address that nodes do not forward, as in a headless Service, is left out. Otherwise an unused
+/// address would earn an old claim, which could later take it from the Service that uses it.
 fn keys(service: &Service) -> BTreeSet<String> {
     let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
     let spec = service.spec.iter();

@@ -38,10 +38,9 @@ pub const POD_ENCRYPTION: &str = "network.caravel.io/pod-encryption";
 /// controller manager checks them.
 pub const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
 
-/// An annotation with a *rank*, which shows which of several nodes with overlapping pod CIDRs had
-/// its CIDR first (ADR 42). If a node's new CIDR overlaps the CIDRs of other nodes, admission gives
-/// the node a rank that is one more than the highest of theirs. A node without the annotation has
-/// rank 0.
+/// An annotation that shows which of several nodes with overlapping pod CIDRs had its CIDR first
+/// (ADR 42). Admission gives a newcomer a higher *rank* than the nodes it overlaps. The default
+/// rank is 0.
 pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
 
 /// This key is `true` on a Node that exchanges images with its peers. On the ServiceCIDR
@@ -255,6 +254,7 @@ mod tests {
         for (peer, family, expected) in [
             ("10.0.0.2 10.0.0.0/24", Family::V4, "Some(Direct(10.0.0.2))"),
             ("10.0.1.2 10.0.1.0/24", Family::V4, "Some(Tunnel(10.0.1.2))"),
+            // A direct path needs each node's address to be in a segment of the other node.
             ("10.0.1.2 10.0.0.0/16", Family::V4, "Some(Tunnel(10.0.1.2))"),
             ("10.0.0.2", Family::V4, "Some(Tunnel(10.0.0.2))"),
             (
@@ -265,6 +265,7 @@ mod tests {
             ("10.0.1.2 old", Family::V4, "Some(Direct(10.0.1.2))"),
             ("10.0.0.2 10.0.0.0/24", Family::V6, "Some(Tunnel(10.0.0.2))"),
             ("fd00::2 fd00::/64", Family::V6, "Some(Direct(fd00::2))"),
+            // No tunnel is possible, because one end would be IPv4 and the other IPv6.
             ("fd01::2 fd01::/64", Family::V6, "None"),
         ] {
             let (there, back) = (

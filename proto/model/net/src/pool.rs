@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use crate::family::{Family, number};
 
-/// The unspecified, loopback, link-local, multicast and reserved ranges, which no pool may overlap.
+/// No pool may overlap the unspecified, loopback, multicast, reserved or IPv6 link-local ranges.
 const RESERVED_RANGES: [&str; 6] = [
     "0.0.0.0/8",
     "127.0.0.0/8",
