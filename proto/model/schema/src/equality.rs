@@ -7,9 +7,9 @@
 //!   such as a container's `resources`, and for one with `omitempty`, such as a mount's `subPath`.
 //! - An absent field that is a pointer in Go, such as `replicas`, does not equal zero.
 //!
-//! Values are read from a [`Tape`], an index over JSON text in which each value is a [`Node`]. The
-//! text must be compact, with sorted keys, as the codec writes it. The only exception is that
-//! `null` fields, which are appended to an object when it is stored, may be out of order.
+//! Each value is a [`Node`] of a [`Tape`], which is an index over JSON text. The text must be
+//! compact, with sorted keys. Only `null` fields may be out of order, because they are appended to
+//! an object when it is stored.
 
 mod respelling;
 #[cfg(test)]
@@ -148,9 +148,8 @@ pub(crate) fn differing_members<'a>(
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
 }
 
-/// Returns an object's members in key order, without the `ignored` and the unset ones. Go writes
-/// some unset fields as `null`, and the type's `zero` value shows which. Such a member counts as
-/// unset if it is `null` or `[]`.
+/// Returns an object's members in key order, without the `ignored` and the unset ones. If Go writes
+/// an unset member as `null`, as it does a Role's `rules`, then `[]` counts as unset too.
 fn written_members<'a>(
     object: Option<Node<'a>>,
     zero: Option<Node<'a>>,

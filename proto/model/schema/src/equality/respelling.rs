@@ -35,18 +35,17 @@ impl Respelling {
         self.path.iter().filter_map(Value::as_str)
     }
 
-    /// Whether [`Self::resolve`] changes the old object instead of the new one. That happens only
-    /// for a quantity. If both objects have the value and it is a string, it must be a quantity,
-    /// because no other strings are equal when their text differs.
+    /// Whether [`Self::resolve`] changes the old object instead of the new one, as it does for a
+    /// quantity. Two strings that are equal but spelled differently can only be quantities.
     pub fn changes_old(&self) -> bool {
         self.old.is_some() && self.new.as_ref().is_some_and(Value::is_string)
     }
 
     /// Makes both objects use one spelling.
     ///
-    /// A zero value or a number keeps its old spelling. Clients cannot tell the two apart, whereas
-    /// the new spelling would change the hash of a pod template and so start a rollout. A quantity
-    /// gets its new spelling, because the client expects to read back what it wrote.
+    /// - A quantity gets its new spelling, because the client expects to read back what it wrote.
+    /// - A zero value or a number keeps its old spelling. A new one would change the hash of a pod
+    ///   template and so start a rollout, and clients cannot tell the two apart.
     pub fn resolve(self, old: &mut Value, new: &mut Value) {
         if self.changes_old() {
             write_at(old, &self.path, self.new);

@@ -147,9 +147,8 @@ fn prune(
     let merged_fields = fields_of(&merged);
 
     let mut previously_applied = with_parents(previous);
-    // `metadata` itself must never be removed, even with its last owned field. `metadata` also
-    // holds fields without an owner, such as `resourceVersion` and some finalizers. Clearing
-    // `is_member` takes `metadata` out of the set, and leaves its children in it.
+    // `metadata` must never be removed as a whole, because it also has fields without an owner,
+    // such as `resourceVersion`. So take it out of the set, but leave its children in.
     if let Some(metadata) = previously_applied.children.get_mut("f:metadata") {
         metadata.is_member = false;
     }
@@ -158,17 +157,17 @@ fn prune(
         still_owned.union(&other.fields);
     }
 
-    // Removing a field also removes its children, which another manager may own, or nobody. So, as
-    // in Kubernetes, two trial removals on copies of the object show which fields would be lost.
-    // The first trial removes everything that the manager applied last time.
+    // Removing a field also removes its children, which may still have an owner. So, as in
+    // Kubernetes, trial removals on copies of the object first show what would be lost.
+    // Trial 1 removes everything that the manager applied last time.
     let first_trial = merged_without(&previously_applied);
     let lost_in_first = merged_fields.clone().minus(&fields_of(&first_trial));
-    // The second trial removes only those of the lost fields that no manager owns any more.
+    // Trial 2 removes only those of the lost fields that no manager owns any more.
     let unowned = lost_in_first.minus(&with_parents(&still_owned));
     let second_trial = merged_without(&unowned);
     let lost_in_second = merged_fields.minus(&fields_of(&second_trial));
-    // The second trial also loses fields that the manager never applied, such as defaults. These
-    // must stay if their parent stays. So the real removal takes only previously applied fields.
+    // Of the fields that trial 2 lost, remove only those that the manager had applied. The others,
+    // such as defaults, must stay if their parent stays.
     merged_without(&lost_in_second.intersection(&previously_applied))
 }
 

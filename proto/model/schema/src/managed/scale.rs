@@ -25,23 +25,20 @@ pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
 }
 
 /// Copies the ownership of the replicas field from `scale` back to the workload `parent`. `path` is
-/// the field's path in `parent`. A manager that owned the field in `parent` loses it only if that
-/// manager has no entry left in `scale`.
+/// the field's path in `parent`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
     let mut owners_to_add = translated_owners(scale, &singleton(REPLICAS), path, api_version);
     let mut parent_entries = entries_of(parent);
     let replicas = singleton(path);
     let scale_entries = entries_of(scale);
-    // Decide for each owner of the field in `parent` whether it keeps the field. An owner that is
-    // also in `owners_to_add` is removed from there, so that it does not get a second entry.
+    // Decide for each current owner in `parent` whether it keeps the field.
     for entry in parent_entries
         .iter_mut()
         .filter(|entry| owns(entry, &replicas))
     {
-        // This entry may record an update of `/scale` in another API version of the workload. Such
-        // an entry loses the field. If its manager still owns the field in the Scale, the manager
-        // gets a new entry in the current version after the loop.
+        // An update of `/scale` in another API version of the workload loses the field. If its
+        // manager is in `owners_to_add`, it gets a new entry in the current version below.
         let changes_version =
             !entry.is_apply && entry.subresource == "scale" && entry.api_version != api_version;
         if changes_version {
@@ -54,7 +51,7 @@ pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
                 && other.subresource == entry.subresource
         };
         match owners_to_add.iter().position(is_same) {
-            // The manager owns the field in the Scale too, so only the time is updated.
+            // The manager still owns the field. It keeps this entry, and needs no second one.
             Some(index) => entry.time = owners_to_add.swap_remove(index).time,
             // The manager has an entry in the Scale, but for other fields. It keeps the field.
             None if scale_entries.iter().any(is_same) => {}

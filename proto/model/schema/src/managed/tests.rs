@@ -479,15 +479,16 @@ fn managed_fields_from_a_client_are_normalised_or_ignored() {
         &writer("one"),
     );
     let owning = |fields: Value| json!([["m", "Update", fields]]);
-    // Each case is the client's list and the resulting owners. An invalid list is ignored, which
-    // keeps the owners of `created`. Of two entries for one manager, the last wins.
+    // Each case is the client's list and the resulting owners.
     for (list, expected) in [
+        // These two lists are invalid, so the owners stay as they were.
         (
             json!([entry("operation", json!("Other"))]),
             owners(&created),
         ),
         (json!([entry("fieldsType", Value::Null)]), owners(&created)),
         (json!([entry("fieldsV1", json!({}))]), json!([])),
+        // Malformed keys and values in the field set are dropped.
         (
             json!([entry(
                 "fieldsV1",
@@ -495,6 +496,7 @@ fn managed_fields_from_a_client_are_normalised_or_ignored() {
             )]),
             owning(json!({"f:x": {}, "f:y": {}})),
         ),
+        // Of two entries for one manager, the last wins.
         (
             json!([
                 entry("time", Value::Null),

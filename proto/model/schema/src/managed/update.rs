@@ -245,10 +245,8 @@ fn write_fields(
     let children_start = out.len();
     let children = owned.into_iter().flat_map(Node::members);
     let children = children.filter(|(key, _)| *key != ".");
-    // Only the writer can gain fields, so only for the writer does the loop visit both the owned
-    // and the changed children (`outer_join`). For any other manager it visits just the owned
-    // children, and looks each up in the changes. That keeps a large change cheap even with many
-    // entries.
+    // Visit the children that the manager owned. Only the writer can gain fields, so only the
+    // writer also visits every changed child. That keeps a large change cheap with many managers.
     let written = is_writer.then(|| changes.children(change));
     for (key, (owned_child, child_change)) in outer_join(children, written.into_iter().flatten()) {
         if let Some(child_change) = child_change.or_else(|| changes.child(change, key)) {

@@ -268,9 +268,8 @@ pub(crate) fn remove(value: &Value, to_remove: &FieldSet, ty: TypeRef<'_>) -> Op
                     }
                 }
             }
-            // Go writes some struct fields even when they are unset, such as `time: null`. If `map`
-            // lacks such a field, the same object in Kubernetes would still contain it. To match
-            // Kubernetes, the object then does not count as empty.
+            // In Kubernetes, an object is not empty while it has a field that Go writes even when
+            // unset, such as `time: null`. `map` may omit those fields, so `zeros` lists them.
             let mut zeros = zero_value(ty).into_iter().flat_map(Node::members);
             let has_content = !remaining.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
             has_content.then_some(Value::Object(remaining))

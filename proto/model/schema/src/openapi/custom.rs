@@ -178,6 +178,7 @@ fn simplify(schema: &mut Map<String, Value>) {
         .filter(|(_, property)| nullable(property))
         .map(|(name, _)| name.clone())
         .collect();
+    // v2 clients treat null as a missing value, so a nullable property must not be required.
     if let Some(Value::Array(required)) = schema.get_mut("required") {
         required.retain(|name| may_be_null.iter().all(|other| name != other));
     }

@@ -43,11 +43,9 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     }
     let mut patched = original.clone();
     let (mut copied, mut shifted) = (0, 0);
-    // The budget is a multiple of the combined size in bytes (`weight`) of the object and the
-    // patch.
+    // `budget` limits the copied bytes to a multiple of the size of the object and the patch.
     let mut budget = Budget::new(weight(original) + patch.len());
-    // This is an upper bound of the depth. The true depth is measured only when the bound exceeds
-    // the limit.
+    // Measuring the depth is slow, so track an upper bound, and measure only if that is too high.
     let mut depth_bound = depth(&patched);
     let mut depth_measurements = 0;
     for operation in operations {
@@ -57,7 +55,6 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
             continue;
         };
         if let PatchOperation::Copy(copy) = operation {
-            // Copies have two limits: the budget, which depends on the input, and a fixed one.
             let size = patched.pointer(copy.from.as_str()).map_or(0, weight);
             copied += size;
             if !budget.spend(size) {
