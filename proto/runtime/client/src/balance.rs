@@ -1,18 +1,16 @@
 //! A TCP load balancer that gives all API servers of a cluster one address, like the load balancer
 //! in the k3s agent. TLS passes through unchanged.
 //!
-//! Each server's `/readyz` is probed every second. A server is *gone* after two failed probes in a
-//! row. The connections to a server that is gone or no longer listed are closed once another server
-//! is ready, so that their clients reconnect elsewhere. A server that refuses new connections may
-//! be shutting down gracefully, so it first gets time to finish its responses.
+//! Each server's `/readyz` is probed every second. After two failed probes in a row, the server is
+//! *gone*. Its connections are closed as soon as another server is ready, so that their clients
+//! reconnect elsewhere.
 //!
-//! New connections go to a random ready server that is not the Raft leader. The leader comes last
-//! among the ready servers, because it is the busiest. Also, if the leader dies, the clients of the
-//! other servers keep their connections and only see a slower write.
+//! New connections go to a random ready server, and to the Raft leader only if no other is ready.
+//! The leader is the busiest server, and this way its death breaks few connections.
 //!
-//! The [`Fence`] tracks which cluster each server reports, and *admits* only the servers of this
-//! machine's cluster. If a restore or reset has replaced a cluster, the servers of the old cluster
-//! get no connection, even if no other server is left.
+//! A restore or reset replaces the cluster, but servers of the old cluster may still be running.
+//! The [`Fence`] *admits* only the servers that report this machine's cluster. The others get no
+//! connection, even if no admitted server is left.
 
 use crate::connect::{self, Config, Credential};
 use crate::fence::{Cluster, Fence};
@@ -63,8 +61,7 @@ impl Backend {
         self.fence.borrow().admits(&self.address)
     }
 
-    /// Tells the fence that the server is down. The fence then forgets the server, unless it admits
-    /// it.
+    /// Tells the fence that the server is down, so that it forgets a server that it has refused.
     fn report_down(&self) {
         self.fence
             .send_if_modified(|fence| fence.record_failure(&self.address));
@@ -74,9 +71,8 @@ impl Backend {
     fn record_headers(&self, response: &http::response::Parts) {
         let header = |name: &str| response.headers.get(name)?.to_str().ok();
         let cluster = header(caravel_rpc::CLUSTER).and_then(Cluster::parse);
-        // A missing cluster header has two possible causes. An error such as 429 never has it, and
-        // is ignored. A success without it comes from an earlier release, and the fence must learn
-        // that this server reports no cluster.
+        // An error such as 429 never has the cluster header, so it says nothing about the server. A
+        // success without the header is recorded: it shows that the server runs an earlier release.
         if cluster.is_none() && !response.status.is_success() {
             return;
         }
@@ -111,7 +107,7 @@ enum State {
     Leads,
     /// Not probed yet.
     Unknown,
-    /// The server refuses TCP connections.
+    /// The server refuses TCP connections. It may be shutting down, and still finishing responses.
     Refuses,
     /// The server has failed its probes, or the fence does not admit it.
     Gone,

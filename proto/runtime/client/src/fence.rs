@@ -106,11 +106,13 @@ mod tests {
         // are admitted. The server c never responds, and "" is a server that reports no cluster.
         for (a, b, expected) in [
             ("x/0", "x/0", [true, true, true]),
+            // At generation 0, every server is admitted.
             ("x/0", "y/0", [true, true, true]),
             ("x/0", "y/5", [false, true, false]),
             ("y/5", "x/0", [true, false, false]),
             ("y/5", "z/6", [false, true, false]),
             ("y/5", "y/5", [true, true, false]),
+            // Of two clusters with the same generation, the one that was seen first stays.
             ("y/5", "z/5", [true, false, false]),
             ("y/5", "", [true, false, false]),
             ("x/0", "", [true, true, true]),

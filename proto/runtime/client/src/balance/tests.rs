@@ -1,8 +1,6 @@
 //! Tests the API load balancer with plain TCP listeners as its servers. The tests set each server's
 //! health directly, in place of the readiness probes: `Leads` is a ready leader, `Refuses` is a
 //! server that refuses connections, and `Gone` is one that has failed its probes.
-//!
-//! The second argument of `accept_and_forward` is the limit on concurrent connections.
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -57,6 +55,7 @@ async fn a_pool_filled_by_one_pod_closes_its_newest_connection_to_admit_another_
     let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
     let mut running = JoinSet::new();
     running.spawn(async move {
+        // The limit is two connections.
         accept_and_forward(balancer_listener, 2, backends, &CancellationToken::new()).await
     });
     // Connects from the address 127.0.0.`host`. Each address is a different client.
@@ -81,6 +80,7 @@ async fn a_stopping_balancer_closes_its_listener_even_when_full() {
     let address = balancer_listener.local_addr().unwrap();
     let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
     let shutdown = CancellationToken::new();
+    // With a limit of one connection, a single client fills the balancer.
     let mut accepting = Box::pin(accept_and_forward(
         balancer_listener,
         1,
@@ -153,17 +153,20 @@ async fn a_connection_fails_over_to_a_ready_server() {
     // A connection to the first server was opened while no server was ready. Each step has the
     // states of both servers, and whether that connection must now fail over.
     for steps in [
+        // The first server recovers for a while, and keeps its connection.
         vec![
             ((Gone, Gone), false),
             ((Ready, Gone), false),
             ((Gone, Gone), false),
             ((Gone, Ready), true),
         ],
+        // A server that has not been probed yet does not take over.
         vec![
             ((Gone, Gone), false),
             ((Gone, Unknown), false),
             ((Gone, Ready), true),
         ],
+        // The first server keeps its connection until it is known to be down.
         vec![
             ((Unknown, Unknown), false),
             ((Unknown, Ready), false),

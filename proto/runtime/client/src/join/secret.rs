@@ -3,10 +3,10 @@
 //! 100).
 //!
 //! The server's certificate cannot be verified yet, so nothing that reveals the secret is sent. The
-//! two sides run a password-authenticated key exchange (PAKE) instead. The server sends an *offer*,
-//! which is a public value, for each secret that it accepts. The client replies to each offer with
-//! its own public value (`share`) and a proof that it has the resulting key. The server then
-//! returns its own proof, together with the CA's hash.
+//! two sides run a password-authenticated key exchange (PAKE) instead:
+//! 1. The server sends a public value (an *offer*) for each secret that it accepts.
+//! 2. The client replies to each with its own public value, and proves that it has the shared key.
+//! 3. The server returns its own proof, together with the CA's hash.
 
 use super::{JoinError, check_servers, grpc_over, handshake, within_deadline};
 use caravel_rpc::cluster::v1::join_client::JoinClient;

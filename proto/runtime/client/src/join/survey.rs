@@ -1,11 +1,9 @@
 //! Keeps joins and certificate renewals away from the servers of a cluster that a restore or reset
 //! has replaced (ADR 52).
 //!
-//! Each server reports its cluster's ID and *generation*, which is a number that each restore or
-//! reset increases. The client's *fence* remembers the highest generation that was reported, and
-//! admits only the servers of that generation. To learn that generation, the client probes all
-//! servers before it sends its request to any of them ([`candidates`]). It then checks the response
-//! to that request too ([`verify`]).
+//! Each server reports its cluster's ID and *generation*, a number that each restore or reset
+//! increases. The client's *fence* remembers the highest generation that it has seen, and refuses
+//! the servers of older ones. The client therefore probes all servers before it sends a request:
 //!
 //! ```text
 //! server   probe result    outcome
@@ -22,8 +20,8 @@ use tower::ServiceExt as _;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The servers to try, in order. An `Err` stands for a server of a replaced cluster. `target` has
-/// the servers' URLs, the hash of their CA, and the fence, which is kept in a watch channel.
+/// Probes the target's servers, and returns them in the order to try them. An `Err` stands for a
+/// server of a replaced cluster.
 pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinError>> {
     let probes = target.servers.iter().map(|server| async {
         let report = tokio::time::timeout(PROBE_TIMEOUT, probe(server, &target.ca_hash));
@@ -114,6 +112,7 @@ mod tests {
         for (own, headers, expected) in [
             ("", ["x/0", "x/0", "x/0"], "abc"),
             ("", ["-", "", "x/0"], "bca"),
+            // `c` reveals a restore, so the old cluster and the earlier release are refused.
             ("", ["x/0", "", "y/5"], "c!!"),
             ("y/5", ["x/0", "x/0", "-"], "c!!"),
             ("y/5", ["y/5", "z/6", "-"], "bc!"),
