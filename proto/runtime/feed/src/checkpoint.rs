@@ -1,8 +1,6 @@
-//! The *node feed* streams to each node the Services, EndpointSlices and Nodes that it needs for
-//! routing. This module builds the initial part of such a stream, which brings the node up to date.
-//!
-//! A *table* is all those objects at one revision. A *checkpoint* is a table that is encoded once,
-//! in compressed *chunks*, and then serves both new nodes and nodes at any earlier revision.
+//! Builds a *checkpoint*: the Services, EndpointSlices and Nodes at one revision (a [`Table`]),
+//! encoded in compressed chunks. A server encodes it once, and uses it to bring each node that
+//! connects up to date.
 //!
 //! A checkpoint's objects are sorted newest first, so a node that has an earlier revision needs
 //! only the first chunks. The node also gets the list of all keys, and deletes the objects that are

@@ -1,6 +1,5 @@
-//! Encodes the operations of the node feed, the stream that keeps a node's copy (its *table*) of
-//! the Services, EndpointSlices and Nodes up to date. An operation changes one object, and a
-//! *chunk* is a compressed frame of many operations.
+//! Encodes the node feed, the stream that keeps a node's copy of the Services, EndpointSlices and
+//! Nodes up to date. Each *operation* in the stream changes one object.
 //!
 //! An operation is a kind byte, a key, an action byte and the action's fields. Keys and JSON are
 //! prefixed with their 32-bit length.
@@ -15,15 +14,15 @@ use crate::kind::Kind;
 /// A chunk is closed when it has this many bytes before compression.
 pub(crate) const TARGET_CHUNK_BYTES: usize = 1 << 20;
 
-/// An encoded frame. The stream to each node holds only a weak reference, so that a stalled node
-/// cannot keep the frame in memory.
+/// A compressed frame of many operations. The stream to each node holds only a weak reference, so
+/// that a stalled node cannot keep the frame in memory.
 pub(crate) type Chunk = Arc<Bytes>;
 
 pub(crate) enum Action<'a> {
     Put(&'a [u8]),
     Remove,
-    /// Keeps the node's copy of the object, if there is one. When the server replaces the whole
-    /// table, the node deletes every object that no operation names. This action prevents that.
+    /// Names an object without sending it, so that the node keeps its copy, if it has one. When the
+    /// server resends all objects, the node deletes those that no operation names.
     Keep,
     /// Replaces all but the first `prefix` and the last `suffix` bytes of the node's object.
     Splice {

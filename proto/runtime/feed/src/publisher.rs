@@ -2,10 +2,9 @@
 //! node. This module decides what to send on each stream, and encodes those bytes once for all
 //! streams that need them. It does no I/O.
 //!
-//! A [`Table`] is all those objects at one revision. A stream consists of *batches*
-//! ([`OutgoingBatch`]), each of which takes the node to the current table. The first batch is a recent
-//! table that is already encoded (the *checkpoint*), followed by the changes since then. Each later
-//! batch has only the changes since the previous one. A [`Chunk`] is a compressed part of a batch.
+//! A [`Table`] is all those objects at one revision. A stream is a series of *batches*, and each
+//! batch brings the node up to the current table. A stream's first batch starts with a
+//! *checkpoint*, which is a recent table that is already encoded. Later batches have only changes.
 //!
 //! ```text
 //! open(since) -> checkpoint + changes, cursor at v7
@@ -54,7 +53,7 @@ pub struct OutgoingBatch {
     pub cursor: Cursor,
     /// The compressed size in bytes.
     pub size: usize,
-    /// The compressed parts of the batch that are not sent yet.
+    /// The batch's compressed parts (*chunks*) that are not sent yet.
     chunks: VecDeque<Weak<Bytes>>,
     /// The frame that ends the batch. It is `None` once it is sent.
     commit: Option<Bytes>,
@@ -132,8 +131,8 @@ impl Publisher {
         true
     }
 
-    /// Drops the checkpoint if its tail up to `table`, which is at `offset`, would be too long. The
-    /// next `open` builds a new one.
+    /// Drops the checkpoint if too much has changed between it and the new `table`, which is at
+    /// `offset`. The next `open` builds a new one.
     fn drop_checkpoint_if_old(&mut self, offset: u64, table: &Table) {
         let Some((checkpoint_offset, checkpoint)) = &self.checkpoint else {
             return;
@@ -154,8 +153,8 @@ impl Publisher {
         let (_, checkpoint) = self
             .checkpoint
             .get_or_insert_with(|| (*offset, Checkpoint::new(table)));
-        // Send changed objects whole. The node may be at any revision between the checkpoint and
-        // the current table, so there is no known old JSON to send a byte-level diff against.
+        // Send changed objects whole. A diff is impossible, because it is unknown which version of
+        // each object the node has.
         let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
         let tail = self.tail.get_or_insert_with(encode_tail);
         // `checkpoint.since` leaves out the groups of objects that the node already has.
