@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_corrected_clock_belongs_to_one_host() {
         let [one, other] = [1, 2].map(Host::new);
-        // `expect` sets the correct time. It replaces the machine's clock if that is far off.
+        // The expected time replaces the machine's clock if that clock is far from it.
         on_host(&one, || clock::set_expected(SystemTime::UNIX_EPOCH));
         let year = || clock::now().strftime("%Y").to_string();
         assert_eq!(on_host(&one, year), "1970");

@@ -47,9 +47,9 @@ fn remaining_budget() -> Option<u8> {
     if !has_budget_remaining() {
         return Some(0);
     }
-    // This guard takes the first unit, and resets the budget to its earlier value when dropped.
-    // With a budget of N, attempt number N below is therefore the first that fails.
+    // This guard takes one unit, and restores the whole budget when dropped.
     let _restores_on_drop = poll_proceed(&mut Context::from_waker(Waker::noop()));
+    // With a budget of 3, the guard has left 2 units, so attempt 3 is the first that fails.
     for attempt in 1..=u8::MAX {
         let had_budget = consume_budget();
         if !had_budget {
