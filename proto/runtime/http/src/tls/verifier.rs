@@ -1,5 +1,5 @@
-//! Verifies a server's certificate with webpki, and falls back to the more lenient rules of Go's
-//! `crypto/x509`, which `chain::verify` implements.
+//! Verifies a server's certificate with webpki. If webpki refuses it, `chain::verify` tries the
+//! more lenient rules of Go's `crypto/x509` as a fallback.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -84,9 +84,8 @@ impl CertPool {
         };
         match chain::verify(leaf, intermediates, &self.certificates, name, now) {
             Ok(()) => Ok(()),
-            // Both have refused the chain. But webpki's reason is one that the fallback may allow,
-            // such as a CA certificate used as a leaf. That reason would mislead, so report the
-            // fallback's error.
+            // webpki's `Other` errors would mislead, because they name things that Go allows, such
+            // as a CA certificate used as a leaf. Report why Go's rules refused the chain.
             Err(fallback_error)
                 if matches!(
                     webpki_error,
