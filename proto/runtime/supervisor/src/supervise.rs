@@ -1,9 +1,7 @@
-//! Runs each *component*, a named loop of a daemon, as a task.
+//! Runs a daemon's *components* (its named loops) as tasks, and restarts them with back-off.
 //!
-//! A component starts once all its *gates*, which are watch channels of booleans, are true. If it
-//! exits, it is restarted with back-off. There are two exceptions: the exit of an *essential*
-//! component stops the daemon, and a *finite* component may return without an error and stay
-//! finished. At shutdown, *graceful* components get time to finish, and the others are dropped.
+//! Two kinds of component are not restarted. If an *essential* one exits, the daemon stops. If a
+//! *finite* one returns without an error, it stays finished.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +17,7 @@ use crate::monitor::Monitor;
 use crate::status::State;
 use crate::statuses::Statuses;
 
-/// How long graceful components may take to finish.
+/// How long the components marked `is_graceful` may run after a shutdown. Others stop at once.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 pub(crate) const RESTART_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -94,6 +92,7 @@ async fn run(
     stop: CancellationToken,
 ) -> Option<Stopped> {
     let name = monitor.name;
+    // A gate is a precondition for starting: a watch channel that must become true.
     for gate in &mut lifecycle.gates {
         let opened = stop
             .run_until_cancelled(gate.wait_for(|is_open| *is_open))
