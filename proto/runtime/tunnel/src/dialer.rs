@@ -5,9 +5,6 @@
 //! connect back. Each node periodically *offers* one. The server accepts only if it cannot reach
 //! the node directly, which it *probes* by connecting to it.
 //!
-//! There are two entry points. [`Dialer::consider`] answers an offer. [`Dialer::connect`] opens a
-//! connection, through a tunnel or directly, and both routes end in the same TLS `handshake`.
-//!
 //! Machines in different networks can have the same private address, so an address does not
 //! identify a node. A connection is therefore rejected if its certificate names another node.
 
@@ -226,9 +223,8 @@ impl Dialer {
         let is_direct = if source.is_loopback() || node.host.parse() == Ok(source) {
             self.probe(node, period).await
         } else {
-            // The offer passed through NAT, or through a proxy in front of the servers. With a
-            // proxy, the node also sends offers to the server's own address, and those trigger a
-            // probe. Use the result of such a probe, if it is recent.
+            // The offer came through NAT or a proxy, so use the result of a recent probe. A node
+            // behind a proxy also sends offers straight to this server, and those trigger a probe.
             let successful_probes = self.successful_probes.lock();
             (successful_probes.get(&node.name))
                 .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)

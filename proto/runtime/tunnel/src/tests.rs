@@ -1,9 +1,7 @@
 //! Tests how a server's `Dialer` connects to nodes, which listen on loopback.
 //!
-//! A node *offers* a tunnel, through which the server can connect back to the node. The server
-//! accepts the offer only if its *probe*, an attempt to connect to the node directly, cannot
-//! confirm that the node is reachable. Each fake node API sends the node's name, and then an
-//! endless stream of zeros.
+//! A node *offers* a tunnel, through which the server can connect back to it. The server declines
+//! the offer if a probe shows that it can reach the node directly.
 
 use crate::node::Tunnel;
 use crate::protocol::Offer;
@@ -44,7 +42,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a fake API with the certificate of the node `name`, and returns its address.
+    /// Starts a fake API with the certificate of the node `name`, and returns its address. On each
+    /// connection, the API sends that name and then endless zeros.
     async fn start_api(&self, name: &'static str) -> SocketAddr {
         let mut params = CertificateParams::new([name.into(), "127.0.0.1".into()]).unwrap();
         (params.distinguished_name).push(DnType::CommonName, format!("system:node:{name}"));
