@@ -3,11 +3,10 @@
 //!
 //! An upgrade takes four calls. The old binary handles the first three, and the new one the last:
 //!
-//! 1. `Upload` writes the new binary to a *staging* directory, one chunk for each call.
+//! 1. `Upload` writes the new binary to a staging directory, one chunk for each call.
 //! 2. `Verify` checks its checksum, and runs it once to learn its version.
-//! 3. `Start` shuts the daemon down for a *trial*, in which the new binary runs as a child process
-//!    of the old binary, its *supervisor*. An [`Order`] tells the supervisor which binary to try,
-//!    and for how long.
+//! 3. `Start` shuts the daemon down for a *trial* of the new binary. The old binary stays as a
+//!    supervisor, and runs the new one as its child process.
 //! 4. `Confirm` makes the supervisor install the new binary. If this call does not arrive in time,
 //!    the old binary runs again.
 
@@ -54,7 +53,7 @@ pub struct Installer {
     instance: String,
     running_checksum: OnceLock<Checksum>,
     upload: Mutex<Option<Upload>>,
-    /// Set by `Start`, when this daemon begins to shut down for a trial.
+    /// The binary to try, and for how long. `Start` sets this, and the daemon then shuts down.
     order: OnceLock<Order>,
     restart_request: CancellationToken,
 }

@@ -1,7 +1,8 @@
-//! Runs the new binary of an upgrade on *trial*: as a child of the old binary, which acts as its
-//! *supervisor*. The child sends a signal when the upgrade command *confirms* that it works. Only
-//! then is the installed file replaced, so a crash, a kill or a power failure before that leaves
-//! the old binary.
+//! Tries out the new binary of an upgrade before installing it.
+//!
+//! During this *trial*, the new binary runs as a child of the old one, the *supervisor*. The child
+//! sends a signal once the upgrade command has confirmed that it works. Only then is the installed
+//! file replaced, so a crash or a power failure before that leaves the old binary.
 //!
 //! The daemon's process changes its role with `exec`, so the init system sees one process
 //! throughout:
