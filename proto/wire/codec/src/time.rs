@@ -36,13 +36,16 @@ mod tests {
     #[test]
     fn an_accepted_time_can_be_decoded_again() {
         for (text, expected) in [
+            // The offset moves these two times into the year -1.
             ("0000-01-01T00:00:00+01:00", Some(EARLIEST_TEXT)),
             ("+000000-01-01T00:00:00+01:00", Some(EARLIEST_TEXT)),
             ("-000500-01-01T00:00:00Z", Some(EARLIEST_TEXT)),
+            // These two negative years have fewer than six digits.
             ("-001-12-31T23:00:00Z", Some(EARLIEST_TEXT)),
             ("-0001-12-31T23:00:00.000000Z", Some(EARLIEST_TEXT)),
             ("0000-01-01T00:00:01Z", Some("0000-01-01T00:00:01Z")),
             ("9999-12-30T21:00:00-01:00", Some("9999-12-30T22:00:00Z")),
+            // `None` means that the time is refused. This one is in the year 10000 in UTC.
             ("9999-12-31T23:59:59-01:00", None),
             ("-1-x", None),
         ] {
