@@ -7,9 +7,7 @@
 //! incomplete document begins with `apiVersion`. The two can therefore be told apart without
 //! parsing. See `docs/adr/037-*`.
 //!
-//! A [`Descriptor`] lists the fields of a protobuf message, and says what Go writes for each one if
-//! it is unset. `Output::of` copies a document with a `Copier`, a serde visitor that descends into
-//! each nested message. At the end of each message, `Output::add_missing` appends the absent keys.
+//! A protobuf message's [`Descriptor`] says what Go writes for each field that is unset.
 
 use std::fmt;
 
@@ -162,7 +160,7 @@ enum Shape {
     Map,
 }
 
-/// Copies the next JSON value, which holds messages of one type.
+/// A serde visitor that copies the next JSON value, and completes each message in it.
 struct Copier<'a> {
     output: &'a mut Output,
     message: Descriptor,

@@ -3,14 +3,11 @@
 //! A JSON member is skipped if it is null, or if the protobuf message has no such field. A Go
 //! client would skip those members too.
 //!
-//! Types with a custom JSON form, such as `Quantity`, are small messages in protobuf. The literal
-//! field numbers in this file are those of Kubernetes' `.proto` files. The `SchemaOr*` types occur
-//! in CRDs, and hold either a schema or another kind of value.
+//! serde_json drives the recursion: it passes each JSON value to a `visit_*` method of
+//! `FieldWriter`, which writes the value according to the field's [`Type`].
 //!
-//! serde_json drives the recursion. It calls the `visit_*` method of a `FieldWriter` that fits the
-//! next JSON value, and that method writes the value by the field's [`Type`]. For an object or a
-//! list, `members` or `items` creates a new `FieldWriter` for each child. A [`Descriptor`] maps a
-//! member's name to its field.
+//! Types with a custom JSON form, such as `Quantity`, are small messages in protobuf. The literal
+//! field numbers in this file are those of Kubernetes' `.proto` files.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -25,7 +22,7 @@ use crate::Error;
 use crate::descriptor::{Descriptor, Form, Type};
 use crate::wire::Writer;
 
-/// Writes a JSON object as field `number`.
+/// Writes a JSON object as field `number`. The descriptor maps the object's keys to fields.
 pub(crate) fn message(
     out: &mut Writer,
     number: u32,
@@ -152,7 +149,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
         match self.ty {
             Type::Bool => self.out.integer(self.number, value.into()),
-            // Field 1 is `allows`.
+            // This type is a CRD's `JSONSchemaPropsOrBool`, whose field 1 is `allows`.
             Type::SchemaOrBool => self
                 .out
                 .message(self.number, |out| out.integer(1, value.into())),

@@ -1,15 +1,14 @@
-//! Copies JSON whose values are already indexed (as [`Node`]s), and adds the nulls that Go writes
-//! for unset fields without `omitempty`. The result equals that of `complete_for_storage`, but that
-//! function would have to parse the JSON again. A [`Descriptor`] lists a type's fields, and says
-//! what Go writes for each unset field.
+//! Copies JSON, and adds the nulls that Go writes for unset fields without `omitempty`. It is a
+//! faster `complete_for_storage` for JSON that is already parsed into [`Node`]s.
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
 use crate::complete;
 use crate::descriptor::{Descriptor, Form, JsonIfUnset, Type};
 
-/// Writes the members of one message. It only adds nulls. If Go would write a missing field as a
-/// zero value such as `{}`, a method returns `None`, and the caller must discard `out`.
+/// Writes the members of one message type, whose fields the [`Descriptor`] lists. A method returns
+/// `None` if a missing field needs a zero value such as `{}` instead of null. The caller must then
+/// discard `out`.
 #[derive(Clone, Copy)]
 pub struct NullWriter(Descriptor);
 

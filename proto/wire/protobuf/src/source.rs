@@ -166,8 +166,8 @@ impl<'a> ProtobufSource<'a> {
                         continue;
                     };
                     // Fail if the field occurs again, because its key has already been emitted.
-                    // Fields from index 127 on share the last bit, so two of them look like one
-                    // repeated field. That is harmless, because the caller then transcodes instead.
+                    // Fields from index 127 on share a bit, which at worst makes the caller
+                    // transcode.
                     let bit = 1 << index.min(127);
                     if *seen & bit != 0 {
                         return Err(Error::WireType);

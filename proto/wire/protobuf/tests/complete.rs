@@ -78,8 +78,7 @@ fn unset_fields_are_written_as_go_writes_them() {
             serde_json::from_slice::<Value>(&completed).unwrap(),
             document(api_version, kind, expected)
         );
-        // `is_complete` recognizes the output of `complete` by its first key, so it is false for
-        // `given` even if no key is missing.
+        // `is_complete` only checks that the first key is `kind`, which `complete` moves there.
         assert!(is_complete(&completed) && !is_complete(&given));
         assert_eq!(complete(&completed).as_ref(), Some(&completed));
         let stored = complete_for_storage(given.clone());
