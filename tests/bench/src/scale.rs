@@ -3,8 +3,7 @@
 //!
 //! The benchmark prints a line of JSON for each phase: the nodes join, workloads fill the cluster,
 //! the cluster runs in a steady state, a zone fails, and the server restarts. An *application* is a
-//! set of replicas with a Service and a PodDisruptionBudget (*budget*). A node is *current* once
-//! its watches have caught up with the server.
+//! set of replicas with a Service and a PodDisruptionBudget.
 
 mod client;
 mod failures;
@@ -109,7 +108,7 @@ pub async fn run(args: Args) -> Result<()> {
 
     if args.failures_only {
         open_watches(&cluster).await;
-        // A node that has received this new Service has received all earlier changes too.
+        // Wait until every node has received a new Service, and so all earlier changes too.
         until_current(&nodes, create_marker_service(&admin).await?).await;
         phases.end("watches", json!({}))?;
     }
@@ -176,8 +175,8 @@ async fn open_watches(cluster: &Cluster) {
 }
 
 /// Creates the applications, and returns when every pod is running. With `pods_first`, the Services
-/// and budgets are created after the pods are running, so the server reconciles each Service and
-/// budget only once, and not once per pod.
+/// and PodDisruptionBudgets are created last, so that the server reconciles each of them only once,
+/// and not once per pod.
 async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result<()> {
     let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {

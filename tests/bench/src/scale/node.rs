@@ -29,9 +29,8 @@ const ZONES: usize = 10;
 /// The index of the only node that decodes the feed, because one machine is too slow to decode it
 /// for all nodes. This node is not in zone 0, whose failure the benchmark simulates.
 const DECODING_NODE: usize = 1;
-/// A server with two cores accepts 16,384 connections, and a real node has seven. So in a cluster
-/// with more nodes than this, each simulated node has only three connections (for its kubelet, its
-/// Lease and DNS), and does not probe `/readyz`.
+/// A server with two cores accepts 16,384 connections, and a real node has seven. Above this many
+/// nodes, each has only three (kubelet, Lease and DNS), and does not probe `/readyz`.
 pub const MAX_NODES_WITH_ALL_CONNECTIONS: usize = 2_300;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
