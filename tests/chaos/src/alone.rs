@@ -19,9 +19,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The number of objects of each writer of small objects.
 const OBJECTS_PER_WRITER: u64 = 2000;
 
-/// Runs until the process is killed. With `eager`, changes are moved from the log to the database
-/// almost at once. `reclaim` implies `eager`, and also overwrites a few objects again and again, so
-/// that the store keeps defragmenting itself.
+/// Runs until the process is killed. With `eager` or `reclaim`, changes move from the log to the
+/// database almost at once. `reclaim` also keeps the store defragmenting, by overwriting a few
+/// objects again and again.
 pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> anyhow::Result<()> {
     let mut config = StoreConfig::single(dir, keys);
     let limits = &mut config.limits;

@@ -1,7 +1,7 @@
-//! Carries out the [`Step`]s of a chaos scenario on a *lab*, a test cluster on one machine, and
-//! checks that each took effect. A server's *role* is its index in `roles`.
+//! Carries out the [`Step`]s of a chaos scenario on a test cluster (a lab), and checks that each
+//! took effect. Steps name a server by its *role*, an index into `roles`, where 0 is the leader.
 //!
-//! The *load* is the clients' background traffic, whose operations are logged and checked
+//! Meanwhile, clients send background traffic, the *load*. Their operations are logged and checked
 //! afterwards. `load.mark` adds an event, such as a fault, to that log.
 
 use crate::client::Client;
@@ -49,8 +49,7 @@ pub struct ScenarioRun<'a> {
     /// The number of rounds that `write_bulk` has written. It is `None` unless a disk is full.
     bulk_rounds: Option<usize>,
     backup: Option<restore::Backup>,
-    /// `Step::Installing` tries to kill the leader while a follower receives a snapshot. This is
-    /// true if, in the last try, the follower had already installed the snapshot.
+    /// Whether the last `Step::Installing` killed the leader only after the snapshot transfer.
     was_kill_late: bool,
     /// An open watch, which its server must close after losing contact with the leader.
     watch: Option<http::Response<Body>>,
@@ -132,6 +131,7 @@ impl<'a> ScenarioRun<'a> {
             }
             Step::OtherLeader => self.wait_for_other_leader().await?,
             Step::Written(count) => self.wait_for_writes(*count).await?,
+            // No write may succeed, because there is no quorum.
             Step::Unwritten(time) => {
                 let since = self.load.now();
                 sleep(*time).await;
@@ -151,6 +151,7 @@ impl<'a> ScenarioRun<'a> {
             Step::OutOfTouch(role) => self.check_partitioned(*role).await?,
             Step::Refused => self.check_writes_refused().await?,
             Step::Clock(role, seconds) => self.move_clock(*role, *seconds).await?,
+            // Only a FUSE disk can slow down a sync or lose unsynced writes.
             Step::Loose(roles) => self.move_to_fuse_disks(roles).await?,
             Step::Slow(role, time) => {
                 let name = self.name(*role)?;
@@ -158,6 +159,7 @@ impl<'a> ScenarioRun<'a> {
                 let what = format!("a sync of {name} takes {} ms", time.as_millis());
                 self.load.mark(what, LEADER_KEPT);
             }
+            // `PowerLost` discards all unsynced writes, and `PowerCut` a random part.
             Step::PowerCut(roles) | Step::PowerLost(roles) => {
                 let loses_all = matches!(step, Step::PowerLost(_));
                 self.cut_power(self.names(roles)?, loses_all).await?;

@@ -5,11 +5,8 @@
 //! object. At the end, the objects themselves therefore show which writes took effect, in which
 //! order, and how often. A `Register` is one object's list of values and its revision.
 //!
-//! Workers compete for a few shared objects, one per *slot*, named `r{slot}-{generation}`. Once an
-//! object has [`MAX_VALUES`] values, its slot moves on to the next generation. The first worker
-//! that finds the new generation's object missing creates it.
-//!
-//! A *pinned* worker always uses the same server. A *roaming* one picks a server for each request.
+//! Workers compete for a few shared objects, one per slot. A full object is succeeded by a new one:
+//! once `r2-0` has [`MAX_VALUES`] values, slot 2 uses the next generation, `r2-1`.
 
 use crate::client::{Client, Register};
 use crate::history::{Action, Mark, Operation, Outcome, Time};
@@ -30,9 +27,9 @@ pub struct LoadSettings {
     pub workers: usize,
     /// A worker's pause between two operations. Zero gives the highest load.
     pub pace: Duration,
-    /// The request timeout of roaming workers.
+    /// The request timeout of *roaming* workers, which pick a server for each request.
     pub roaming_timeout: Duration,
-    /// The request timeout of pinned workers, which is longer than any fault lasts.
+    /// The request timeout of *pinned* workers, which always use one server. It outlasts any fault.
     pub pinned_timeout: Duration,
 }
 
@@ -373,8 +370,8 @@ impl Load {
     }
 }
 
-/// Returns an object's state after a write of `value`, or `None` if that state is unknown or the
-/// object is absent or was already full. `before` is `None` if the write was a create.
+/// Returns an object's state after a write of `value`, or `None` if the worker must start a new
+/// object. `before` is `None` if the write was a create.
 fn state_after_write(
     before: Option<Register>,
     value: String,

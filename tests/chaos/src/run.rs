@@ -1,7 +1,6 @@
-//! Runs one chaos scenario on a *lab*, a test cluster on one machine. It starts the *load*, which
-//! is a set of workers that read and write objects, and the clients that watch those objects. It
-//! then carries out the steps, undoes all faults, and checks the *history*, the record of all
-//! client operations.
+//! Runs one chaos scenario on a *lab*, a test cluster on one machine. The scenario's steps inject
+//! faults while clients read, write and watch objects. Afterwards the faults are undone, and the
+//! history of the clients' operations is checked.
 //!
 //! A step fails the run if its fault had no visible effect, because such a run would pass without
 //! testing anything.

@@ -87,11 +87,10 @@ pub enum Step {
     Restore(usize),
     /// Writes until the leader has purged log entries that this partitioned follower lacks.
     Outgrow(usize),
-    /// Heals all links, and kills the leader while it sends this follower a snapshot. The kill is
-    /// *late* if the snapshot is already installed.
+    /// Heals all links, and kills the leader while it sends this follower a snapshot.
     Installing(usize),
-    /// Runs `round`, which contains an `Installing` step. If that step's kill is late, repeats the
-    /// round, up to `tries` times.
+    /// Runs `round`, which contains an `Installing` step. If the snapshot was already installed
+    /// when that step killed the leader, repeats the round, up to `tries` times.
     InTime {
         round: Vec<Step>,
         tries: usize,
@@ -310,6 +309,7 @@ pub const SCENARIOS: &[Scenario] = &[
             let slow = Duration::from_millis(200);
             vec![
                 Step::Roles,
+                // `Loose` moves the data to a FUSE disk, whose syncs can be delayed.
                 Step::Loose(vec![FOLLOWER_1]),
                 Step::Slow(FOLLOWER_1, slow),
                 Step::Load(parameters.hold),
@@ -333,6 +333,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Start(ALL.to_vec()),
                 Step::Ready,
             ];
+            // `Loose` moves the data to FUSE disks, which can lose unsynced writes.
             let begin = vec![Step::Roles, Step::Loose(ALL.to_vec())];
             [begin, vec![round; parameters.power].concat()].concat()
         },
@@ -428,17 +429,16 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "a voter loses power before its vote is on its disk, and then reconnects to the former leader",
         servers: 3,
         steps: |parameters| {
-            // Cutting `voter` off first leaves `voter` with a shorter log, so only `candidate` can
-            // win the election. If `voter` granted its vote before syncing the vote to disk, the
-            // power failure would erase the vote. `voter` would then follow the old leader again,
-            // and two leaders would each have a majority.
+            // A server must sync its vote to disk before it responds. Otherwise a power failure
+            // would erase the vote, `voter` would follow the old leader again, and two leaders
+            // would each have a majority.
             let (candidate, voter) = (FOLLOWER_1, FOLLOWER_2);
             vec![
                 Step::Roles,
                 Step::Loose(vec![voter]),
                 Step::Roles,
                 WRITES_SUCCEED,
-                // Let the log of `voter` fall behind.
+                // Let the log of `voter` fall behind, so that only `candidate` can win an election.
                 Step::Cut(vec![(LEADER, voter)]),
                 Step::Load(Duration::from_millis(300)),
                 // Force an election. A sync takes 8 s, so `candidate` can win within 5 s only if

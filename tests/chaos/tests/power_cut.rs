@@ -21,9 +21,9 @@ const RUN_MILLIS: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
 /// An upper bound on the number of disk changes while the store starts. A start makes about 50.
 const MAX_STEPS: u64 = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A file that an open store always has. Passing it to `run_then_cut` skips the wait for a file.
+/// A file in the store's directory that exists as soon as the store has opened.
 const EXISTS_ONCE_OPEN: &str = "guard";
-/// The `min_sectors` with which `run_until_change` counts every disk change, and not only syncs.
+/// A minimum size in sectors that makes the disk count every change, and not only large syncs.
 const EVERY_CHANGE: usize = 0;
 /// About the size in disk sectors of a segment, the unit in which sled allocates its file.
 const SEGMENT_SECTORS: usize = 1000;
@@ -238,7 +238,7 @@ impl StoreOnDisk {
     /// `min_sectors` is above 0, only syncs of at least that many sectors count. Returns whether
     /// the store had opened by then.
     fn run_until_change(&mut self, changes: u64, min_sectors: usize, flags: &[&str]) -> bool {
-        // From the limit on, the disk fails every change. That preserves its state until the cut.
+        // After `changes` changes, the disk fails every further one. That freezes it until the cut.
         self.disk.send(&format!("limit {changes} {min_sectors}"));
         let mut store = StoreProcess::start(&self.data(), self.keys.path(), flags);
         let deadline = Instant::now() + TIMEOUT;

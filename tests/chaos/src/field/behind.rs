@@ -77,8 +77,7 @@ impl ScenarioRun<'_> {
         let kill_began = self.load.now();
         self.lab.kill(&leader)?;
         self.was_kill_late = installed(self)? > installed_before;
-        // A late kill causes an ordinary failover, which must not count for this scenario. The step
-        // `InTime` then tries again.
+        // A late kill causes an ordinary failover, which is not measured. The scenario tries again.
         let measures_recovery = !self.was_kill_late;
         let what = format!("killed {leader} while {name} catches up");
         let killed_at = self.load.mark_since(kill_began, what, measures_recovery);

@@ -1,9 +1,8 @@
 //! The chaos steps that take a backup under load and restore the cluster from it. The restored
 //! objects are compared byte for byte with the originals.
 //!
-//! The expected contents do not come from Caravel's own reading of the backup. Instead, each object
-//! is fetched from the API after the backup. If the object's revision is not newer than the
-//! backup's, the backup must contain it.
+//! The test does not trust Caravel's own reading of the backup. It fetches each object from the API
+//! after the backup, and expects the backup to contain those that have not changed since.
 //!
 //! The `load` is the test's background traffic, and the `lab` is the test cluster. A `role` is an
 //! index into `roles`, the names of the servers.
@@ -214,7 +213,7 @@ impl ScenarioRun<'_> {
         let objects = self.compare(&client, &backup).await?;
         self.check_old_revisions_expired(&client, &backup, last_old_revision)
             .await?;
-        // The later checks of the load's operations split them at the time of the restore.
+        // Later checks must tell the load's operations before the restore from those after it.
         self.restored = Some(Restored {
             at: restored_at,
             revision: backup.revision,

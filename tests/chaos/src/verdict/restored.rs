@@ -1,10 +1,7 @@
 //! The checks for a chaos run in which the cluster was restored from a backup.
 //!
 //! The run's *history*, the record of all client operations, is split at the restore, and each part
-//! must be correct by itself. The second part begins with the objects of the backup. In
-//! [`Restored`], `at` is the time of the restore, `revision` is the backup's revision, and `since`
-//! is the lowest revision that the restored cluster can assign. Each write appends a value to an
-//! object, so an object has a list of `values`.
+//! must be correct by itself. The second part begins with the objects of the backup.
 
 use crate::history::{Action, Final, History, Operation, Outcome, Restored};
 use crate::watchers::Seen;
@@ -14,8 +11,8 @@ use std::collections::BTreeMap;
 /// and appear as the first writes of the second part.
 pub fn split(history: &History, restored: &Restored) -> (History, History) {
     let is_later = |operation: &&Operation| match operation.outcome {
-        // The revision decides which part an acknowledged write belongs to. For any other
-        // operation, the start time decides.
+        // An acknowledged write goes by its revision: the restored cluster's revisions begin at
+        // `since`. Any other operation goes by its start time.
         Outcome::Done { revision, .. } if operation.acknowledged().is_some() => {
             revision >= restored.since
         }
@@ -56,7 +53,7 @@ pub fn split(history: &History, restored: &Restored) -> (History, History) {
 }
 
 /// Checks that no restored object is newer than the backup, and that each still has its restored
-/// values at the end. Later writes may have appended more.
+/// values at the end. Every write appends a value to its object, so there may be more by then.
 pub fn check_objects_kept(end: &[Final], restored: &Restored, violations: &mut Vec<String>) {
     let final_values: BTreeMap<&str, &[String]> = end
         .iter()
