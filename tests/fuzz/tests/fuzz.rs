@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 /// The memory factor for targets that build and copy JSON values. The smallest JSON object takes
 /// about 600 bytes of memory.
 const JSON_FACTOR: usize = 400;
-/// For the metrics parser: the page has arrived in full, and may have this many series.
+/// The metrics parser's arguments: the whole response has arrived, and its series are limited.
 const IS_COMPLETE: bool = true;
 const MAX_SERIES: usize = 10_000;
 const OBJECTS: &str = include_str!("objects.yaml");
