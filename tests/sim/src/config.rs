@@ -23,7 +23,7 @@ pub fn config(id: u64) -> StoreConfig {
         limits: Limits {
             log_bytes: 24 << 10,
             tail_bytes: 256 << 10,
-            // When changed objects are written to disk, and in steps of how many bytes.
+            // Changed objects are written to disk after a short delay, and in tiny steps.
             behind: WriteBehind {
                 span: Duration::from_millis(200),
                 lag: Duration::from_millis(300),

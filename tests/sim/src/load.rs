@@ -1,13 +1,11 @@
 //! The load of the Raft simulation: clients that read, write and compare-and-swap through random
 //! servers, and controllers that write only through the leader.
 //!
-//! Every result is checked against the *model*, a reference implementation of the store. Each value
-//! is written at most once, so a value identifies its write. The `World` holds the simulated
-//! servers and the model, and `World::require` fails the run if a check has failed. A `node`
-//! argument is the ID of a server.
+//! The `World` holds the simulated servers and the *model*, a reference implementation of the store
+//! against which every result is checked. Each value is written at most once, so a value identifies
+//! its write.
 //!
-//! A server's `boot_id` rises at each restart. A client remembers it to notice that the server has
-//! crashed during a request.
+//! In this file, `node` is the ID of a server.
 
 use std::future::Future;
 use std::time::Duration;
@@ -73,7 +71,8 @@ fn object(name: &str, value: &str, epoch: Option<(u64, u64)>, padding: usize) ->
     Encoded::new(json).expect("the JSON is valid")
 }
 
-/// Awaits `request`. Returns `None` if server `node` crashes before the response arrives.
+/// Awaits `request`. Returns `None` if server `node` crashes before the response arrives. `boot_id`
+/// rises at each restart of the server, so a crash is noticed even if the server is back.
 async fn unless_crashed<T>(
     world: &World,
     node: u64,
@@ -217,6 +216,7 @@ impl Client {
             world
                 .model()
                 .check_read(node, min_revision, store_revision, &key, value.as_deref());
+        // A failed check fails the whole simulation.
         world.require(verdict);
         world.count(|totals| totals.consistent_reads += 1);
         let outcome = match value {

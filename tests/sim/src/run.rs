@@ -276,8 +276,8 @@ fn begin_fault(
         }
         Fault::Stall { lasts } => {
             if let Some(id) = leader {
-                // The stall starts three clients of its own, numbered from `first_client`. Faults
-                // are more than 3 ms apart, so numbers that are taken from the time never repeat.
+                // A stall holds back the leader's messages, and starts three clients. Their numbers
+                // begin at the time in ms, and are unique because faults are more than 3 ms apart.
                 let first_client = world.now().as_millis() as u64;
                 effects.spawn(stall::stall(task_world, first_client, id, lasts));
             }
@@ -507,9 +507,8 @@ where
         if let Some((_, store)) = world.leader() {
             match timeout(Duration::from_secs(6), change(store.members())).await {
                 Ok(Ok(())) => return true,
-                // A deposed leader behind a partition would also call a new member unknown. So
-                // believe the answer only after a consistent read, which fails on a deposed leader.
-                // A real server makes the same check with a write.
+                // A deposed leader may never have heard of the member. A consistent read proves
+                // that this leader is current. A real server makes the same check with a write.
                 Ok(Err(MemberError::Unknown(_))) => {
                     if store.fresh_snapshot().await.is_ok() {
                         return true;

@@ -16,7 +16,7 @@ use crate::world::World;
 /// How long a client waits for an event before it checks whether its server is still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Each client draws the random sequence of this number plus its own number.
+/// Client `n` seeds its random generator with this number plus `n`, and with the run's seed.
 const FIRST_RANDOM_SEQUENCE: u64 = 300;
 
 /// Runs the watch client `number`, which watches random servers until it has reached the revision

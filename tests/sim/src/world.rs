@@ -419,7 +419,7 @@ impl World {
     fn compare_with_model(&self) -> Result<Vec<String>, String> {
         let mut machines = self.0.machines.lock();
         let mut model = self.model();
-        // The model reads new entries from the replicas' logs, so one that lacks them goes last.
+        // The model learns new entries from a log, so replicas that got only a snapshot go last.
         let mut ordered = Vec::from_iter(machines.iter_mut());
         ordered.sort_by_cached_key(|(_, machine)| machine.has_skipped(model.next_index()));
         let mut lines = Vec::new();

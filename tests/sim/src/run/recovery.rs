@@ -23,10 +23,10 @@ use crate::config::config;
 use crate::network::LinkQuality;
 use crate::world::World;
 
-/// Rolls back a voter's disk, so that this voter, the *victim*, forgets writes that only a bare
-/// majority has. The victim and the lagging minority then form a majority without those writes, but
-/// must not elect a leader. The simulation's usual checks would notice the lost writes. With the
-/// voters V (the victim), L (lagging) and U (up to date):
+/// Rolls back the disk of one voter, the *victim*, so that it forgets committed writes. The victim
+/// and the lagging voters are then a majority without those writes, and must not elect a leader. If
+/// they did, the simulation's usual checks would find the writes lost. For the victim V, a lagging
+/// voter L and an up-to-date voter U:
 ///
 /// ```text
 /// V's disk is copied, and L is cut off

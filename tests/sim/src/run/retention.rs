@@ -20,10 +20,10 @@ use crate::world::World;
 /// The seconds that a server may take to trim entries that it has applied. One request to a hung
 /// follower can postpone the trimming until the request times out after four seconds.
 const GRACE_SECONDS: usize = 7;
-/// `check_sick_follower` makes one follower fall behind under a load of writes. The load overwrites
-/// this many objects in turn. While the follower is catching up, the load writes about 8 KB/s.
+/// The test's write load overwrites this many objects in turn.
 const OBJECTS: u64 = 40;
 const OBJECT_BYTES: usize = 3_000;
+/// The pause between writes while a follower catches up, which makes the load about 8 KB/s.
 const WRITE_EVERY: Duration = Duration::from_millis(400);
 /// The bytes per second of the link over which a follower catches up. A snapshot takes about 7 s at
 /// this rate, during which the load writes twice the log's size limit.
