@@ -197,10 +197,9 @@ pub enum Fault {
     Storage { host: Victim, seconds: u64 },
     /// From now on, the host's wall clock is `ahead` by this many seconds.
     Clock { host: Victim, ahead: i64 },
-    /// Half of some writers' API writes fail or are slow. The field `are` is the kind of fault, and
-    /// the field `of` selects the writers whose name contains that text. A controller's name as a
-    /// writer is its own name. A node's name is `lease` when it writes its Lease, and otherwise
-    /// `kubelet`.
+    /// Half of the API writes `of` some writers `are` slow, refused or lost. `of` is a part of a
+    /// controller's name, `lease` for the nodes' Lease renewals, or `kubelet` for their other
+    /// writes.
     Writes {
         of: String,
         are: WriteFault,

@@ -8,12 +8,14 @@
 //! ready + excused >= minimum
 //! ```
 //!
-//! - `minimum` is the lowest minimum that has applied since the application was last *at rest*,
-//!   which means that its statuses were current and it had not changed for [`REST`].
-//! - `excused` counts the pods that were missing then, or have since been lost to other causes.
+//! - `excused` counts the missing pods that the rollout or drain is not to blame for.
+//! - `minimum` is the lowest of the recent minimums, since a controller may still see an old spec.
 //!
 //! For example, take a minimum of 3 with 4 ready pods. If one pod crashes just as the rollout
 //! deletes another, 2 pods are ready and 1 is excused, so the check passes.
+//!
+//! Both numbers are reset once the application is *at rest*: its statuses are current, and it has
+//! not changed for [`REST`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -70,9 +72,8 @@ impl Availability {
         change: &Change,
     ) -> anyhow::Result<()> {
         let (objects, app) = (&state.objects, change.object.app());
-        // Time alone does not bring an application to rest, because the controllers cannot catch up
-        // while the cluster has no quorum. A write of a Lease shows that there is a quorum, so rest
-        // is checked only at such a write.
+        // Check for rest only when a Lease is written. Such a write proves that the cluster has a
+        // quorum, without which the controllers cannot catch up.
         if change.object.kind() == "Lease" {
             self.renew_allowances_at_rest();
         }

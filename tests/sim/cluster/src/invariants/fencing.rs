@@ -6,8 +6,8 @@
 //! - `check_justified`: No pod is fenced while its node could have renewed its Lease.
 //! - `check_opted_in`: No pod is fenced unless it has opted in.
 //!
-//! The checks use the simulation's knowledge of which machines are down, not the cluster's view.
-//! `observe_hosts` records that knowledge twice a second. `State` is the simulation's shared state.
+//! The checks use the simulation's own knowledge of which machines are down (`State`), not the
+//! cluster's view. `observe_hosts` samples that knowledge twice a second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,8 +66,8 @@ impl Fencing {
         };
         let is_up = |host: &HostId| {
             let connects = |other| state.network.connects(*host, other);
-            // A node must reach a running server. A partition cuts a server off from all hosts, so
-            // its link to the administrator's machine stands for all its links.
+            // A node must reach a running server. A partitioned server loses all its links, so it
+            // is enough to check one: the link to the user's machine.
             let is_linked = match host {
                 HostId::Node(_) => all_servers().filter(runs).any(connects),
                 _ => connects(HostId::User),
@@ -171,9 +171,8 @@ impl Fencing {
         let unblocked_at = end_of_scenario_obstacles(state, node)
             .max(*blocked_at)
             .max(down_since);
-        // A controller that has failed for 10 s may back off for another 10 s before it retries. So
-        // the time for which the failover was blocked is added once more. If the node goes down at
-        // 100 s and the last obstacle ends at 110 s, the deadline is 110 + 10 + 35 = 155 s.
+        // Allow the blocked time twice, because a controller that has failed for 10 s may back off
+        // for another 10 s before it retries.
         ensure!(
             now() <= unblocked_at + (unblocked_at - down_since) + FAILOVER_TIMEOUT,
             "{app} commits nowhere else, {:?} after node-{node} went down",
@@ -202,9 +201,9 @@ fn is_recent(at: Duration) -> bool {
     now() <= at + AFTERMATH
 }
 
-/// Whether the database runs on `node` in a pod that is not being stopped. Otherwise no failover is
-/// guaranteed: the pod's replacement may be bound to the dead node, and fencing applies only
-/// to pods that the node had when it last renewed its Lease.
+/// Whether the database runs on `node` in a pod that is not being stopped. A stopping pod's
+/// replacement may be bound to the dead node, and is then not guaranteed to fail over: fencing
+/// covers only the pods that the node had at its last renewal.
 fn has_active_pod_on(state: &State, app: &str, node: u64) -> bool {
     state.objects.of_app("Pod", app).any(|pod| {
         let mut runs = state.processes.runs(pod.uid(), database::PROGRAM);

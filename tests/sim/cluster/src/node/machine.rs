@@ -61,9 +61,8 @@ impl Machine {
         }
         let runtime = Arc::new(Fake::new(programs));
         let mounter = Arc::new(FakeMounter::with_shares(root.join(SHARED_DIR)));
-        // The defect for `Durability` gives the enforcer an empty mount table. The enforcer then
-        // cannot abort the mounts of a pod that it stops, and that pod's queued writes can still
-        // reach the storage.
+        // The defect for `Durability`: with an empty mount table, the enforcer cannot abort a
+        // stopped pod's mounts, so the pod's queued writes still reach the storage.
         let enforcer_mounter = match sabotage {
             Some(Invariant::Durability) => Arc::default(),
             _ => mounter.clone(),

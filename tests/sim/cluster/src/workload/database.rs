@@ -2,9 +2,9 @@
 //! log on a shared volume, and assumes that it is the only writer. The simulation uses it to check
 //! that a failover never leaves two writers or loses a commit.
 //!
-//! As with NFS, a write waits in the file system's client until the storage is reachable, even
-//! after the process has died. Only aborting that client discards the write. If the write arrived
-//! late, it would overwrite a commit of the next writer.
+//! The danger is a late write from a dead process, which would overwrite a commit of the next
+//! writer. As with NFS, a write waits in the file system's client until the storage is reachable,
+//! even after the process has died. Only aborting that client discards the write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
