@@ -1,9 +1,8 @@
 //! Finds import cycles (*circles*) between the files of one crate.
 //!
 //! A file depends on each file that defines an item which it uses. Re-exports are followed to the
-//! definition. `a.rs` and the files under `a/` are one module, so a cycle between `a.rs` and those
-//! files is allowed. A cycle is reported if it consists only of files under `a/`, or if it includes
-//! a file outside the module.
+//! definition. One kind of cycle is allowed: between `a.rs` and its own submodules under `a/`. A
+//! cycle among those submodules alone is still reported.
 //!
 //! `graph` builds the dependencies, with `defining_file` to resolve each path. `circles` then finds
 //! the cycles.
