@@ -12,15 +12,8 @@ pub fn is_literal(expression: &str) -> bool {
 
 /// The literal prefix of every match: `/api/v` for `/api/v[0-9]`, and `/item` for `/items?`.
 pub fn literal_start(expression: &str) -> &str {
-    // With an alternation outside all parentheses, matches need not share a prefix.
-    let mut depth = 0;
-    for byte in expression.bytes() {
-        match byte {
-            b'(' => depth += 1,
-            b')' => depth -= 1,
-            b'|' if depth <= 0 => return "",
-            _ => {}
-        }
+    if may_be_alternation(expression) {
+        return "";
     }
     let (literal, rest) = expression.split_at(expression.find(SPECIAL).unwrap_or(expression.len()));
     // These quantifiers can make the last literal character optional, so drop it.
@@ -28,6 +21,39 @@ pub fn literal_start(expression: &str) -> &str {
         literal.strip_suffix(|_| true).unwrap_or_default()
     } else {
         literal
+    }
+}
+
+/// Whether the expression has a `|` outside all groups, so that its matches need not share a
+/// prefix. A parenthesis that is escaped or in a character class does not open or close a group.
+fn may_be_alternation(expression: &str) -> bool {
+    let (mut open_groups, mut open_classes) = (0, 0);
+    let mut rest = expression.as_bytes();
+    loop {
+        let skipped = match rest {
+            [] => return false,
+            [b'|', ..] if open_groups <= 0 => return true,
+            [b'\\', next, ..] if *next != b'|' => 2,
+            [b'[', after @ ..] => {
+                open_classes += 1;
+                // A `]` at the start of a class is an ordinary character.
+                match after {
+                    [b']', ..] => 2,
+                    [b'^', b']', ..] => 3,
+                    _ => 1,
+                }
+            }
+            [byte, ..] => {
+                match (byte, open_classes) {
+                    (b']', 1..) => open_classes -= 1,
+                    (b'(', 0) => open_groups += 1,
+                    (b')', 0) => open_groups -= 1,
+                    _ => {}
+                }
+                1
+            }
+        };
+        rest = &rest[skipped..];
     }
 }
 
@@ -62,4 +88,28 @@ pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
         rest = after;
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alternation_outside_all_groups_has_no_literal_prefix() {
+        for (expression, expected) in [
+            ("/a|/b", ""),
+            ("/a(/|$)", "/a"),
+            ("/a[0-9]+(/|$)", "/a"),
+            (r"/a\\(/|$)", "/a"),
+            // These parentheses are ordinary characters.
+            (r"/a\(|/b", ""),
+            ("/a[(]|/b", ""),
+            ("/a[](]|/b", ""),
+            ("/a[^](]|/b", ""),
+            ("/a[[:alpha:](]|/b", ""),
+            (r"/a[\](]|/b", ""),
+        ] {
+            assert_eq!(literal_start(expression), expected, "{expression}");
+        }
+    }
 }
