@@ -9,6 +9,10 @@ use caravel_api::storage::annotation;
 use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::stands_in_for;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use std::cmp::Reverse;
+
+const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 pub(crate) fn class(
     write: &mut Admission<'_>,
@@ -35,13 +39,7 @@ pub(crate) fn class(
         let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
         write.warnings.push(text.to_owned());
     }
-    let newest_default = classes
-        .iter()
-        .map(|class| &class.metadata)
-        .filter(|meta| {
-            annotation(meta, "ingressclass.kubernetes.io/is-default-class") == Some("true")
-        })
-        .max_by_key(|meta| meta.creation_timestamp.as_ref().map(|time| time.0));
+    let newest_default = default_class(classes.iter().map(|class| &class.metadata));
     let annotated = annotation(&ingress.metadata, "kubernetes.io/ingress.class");
     let named = (ingress.spec.as_ref()).and_then(|spec| spec.ingress_class_name.as_deref());
     let names = || {
@@ -69,4 +67,36 @@ pub(crate) fn class(
         *name = newest_default.and_then(|meta| meta.name.clone());
     }
     Ok(())
+}
+
+/// Returns the newest default class. Among equally old ones, the first name wins.
+fn default_class<'a>(classes: impl Iterator<Item = &'a ObjectMeta>) -> Option<&'a ObjectMeta> {
+    classes
+        .filter(|meta| annotation(meta, IS_DEFAULT) == Some("true"))
+        .min_by_key(|meta| (Reverse(meta.creation_timestamp.clone()), meta.name.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_default_class_wins_and_then_the_first_name() {
+        let class = |name: &str, year: u32, is_default: &str| -> ObjectMeta {
+            let created = format!("{year}-01-01T00:00:00Z");
+            let annotations = json!({IS_DEFAULT: is_default});
+            let meta =
+                json!({"name": name, "creationTimestamp": created, "annotations": annotations});
+            serde_json::from_value(meta).unwrap()
+        };
+        let classes = [
+            class("a", 2024, "true"),
+            class("b", 2025, "true"),
+            class("c", 2025, "true"),
+            class("d", 2026, "false"),
+        ];
+        assert_eq!(default_class(classes.iter()), Some(&classes[1]));
+    }
 }
