@@ -166,7 +166,7 @@ fn domain_of(host: &str) -> &str {
 }
 
 fn request_digest(wanted: &WantedCertificate) -> String {
-    digest([&wanted.hosts_digest(), &wanted.retry])
+    digest([&wanted.hosts_digest(), &wanted.retry_digest])
 }
 
 impl Ledger {

@@ -206,12 +206,12 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let is_proved_by_other =
         |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
     let is_taken = |host: &str| is_proved_by_other(host) || is_ordered_elsewhere(host);
-    ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
+    ledger.update_proved_hosts(&wanted::requested_hosts(&requesters), is_taken, now);
     // A host can belong to a namespace through an Ingress, a Gateway, or the CA's validation.
     let ownership = |host: &str| Ownership {
         ingress: owner(ingress_owner(cluster, host).iter(), namespace),
-        gateway: owner(gateway_owners(cluster, host).iter(), namespace),
-        certificate: if ledger.hosts.contains(host) {
+        gateway_before_ingress: owner(gateway_owners(cluster, host).iter(), namespace),
+        proved_by: if ledger.hosts.contains(host) {
             Owner::Own
         } else if is_proved_by_other(host) {
             Owner::Other

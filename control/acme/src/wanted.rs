@@ -1,6 +1,9 @@
-//! Computes the ACME certificates that a namespace's Ingresses and Gateways (the *requesters*)
-//! need: one for each Secret, with only those hosts to which the namespace is entitled. This module
-//! does no I/O.
+//! Computes the ACME certificates that a namespace needs ([`collect`]). This module does no I/O.
+//!
+//! A *requester* is an Ingress or a Gateway that requests certificates. The namespace gets one
+//! certificate for each Secret that its requesters name, with only the hosts that it owns. For
+//! example, an Ingress lists `a.test` and `b.test` for the Secret `tls`, but another namespace owns
+//! `b.test`. The certificate then has only `a.test`, and the Ingress gets a warning Event.
 //!
 //! A *frontend* is the proxy that serves a host's HTTP-01 challenge: the Ingress proxy, or that of
 //! one Gateway.
@@ -31,31 +34,11 @@ pub struct WantedCertificate {
     pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
     /// If one of the hosts has no frontend, the reason for that.
     pub no_frontend_reason: &'static str,
-    /// The requesters, which get the events about this certificate.
-    pub objects: Vec<ObjectReference>,
+    /// The requesters that get the Events about this certificate.
+    pub requesters: Vec<ObjectReference>,
     /// A digest of the requesters' retry annotations. A user changes such an annotation to retry a
     /// failed order at once.
-    pub retry: String,
-}
-
-/// The owner of a host, relative to the namespace that is being reconciled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
-    Nobody,
-    Own,
-    Other,
-}
-
-/// Which namespace a host belongs to.
-#[derive(Clone, Copy, Debug)]
-pub struct Ownership {
-    /// The owner according to the Ingress routing table.
-    pub ingress: Owner,
-    /// The owner of a Gateway listener or route that named the host before any Ingress did.
-    pub gateway: Owner,
-    /// The namespace that has *proved* the host, by passing the CA's validation, and that still
-    /// requests it.
-    pub certificate: Owner,
+    pub retry_digest: String,
 }
 
 impl WantedCertificate {
@@ -69,7 +52,7 @@ impl WantedCertificate {
             warning: is_warning,
             ..EventRecord::normal(object.clone(), IDENTITY, reason, &message)
         };
-        self.objects.iter().map(event).collect()
+        self.requesters.iter().map(event).collect()
     }
 
     fn add(&mut self, host: &str, requester: &Requester) {
@@ -81,34 +64,38 @@ impl WantedCertificate {
             Ok(_) => {}
             &Err(Unreachable(reason)) => self.no_frontend_reason = reason,
         }
-        if !self.objects.contains(&requester.object)
-            && self.objects.len() < MAX_FRONTENDS_OR_REQUESTERS
+        if !self.requesters.contains(&requester.object)
+            && self.requesters.len() < MAX_FRONTENDS_OR_REQUESTERS
         {
-            self.objects.push(requester.object.clone());
-            self.retry = digest([&self.retry, &requester.retry]);
+            self.requesters.push(requester.object.clone());
+            self.retry_digest = digest([&self.retry_digest, &requester.retry]);
         }
     }
 }
 
-/// Returns the hosts that the requesters name, including hosts that cannot get a certificate now.
-pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
-    let mut all = Vec::from_iter(requesters);
-    // Valid requesters go first, so that the limit below drops no host that `collect` uses.
-    all.sort_by_key(|requester| {
-        let is_valid = requester.refusal.is_none() && requester.is_served;
-        if is_valid { 0 } else { 1 }
-    });
-    let secrets = all.into_iter().flat_map(|requester| &requester.secrets);
-    let hosts = secrets.flat_map(|(_, hosts)| hosts).map(String::as_str);
-    hosts.take(MAX_HOSTS_OF_NAMESPACE).collect()
+/// The owner of a host, relative to the namespace that is being reconciled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Nobody,
+    Own,
+    Other,
 }
 
-/// An event's reason and message.
-type Problem = (&'static str, String);
+/// The owner of one host by each of three criteria. `ownership_problem` decides between them.
+#[derive(Clone, Copy, Debug)]
+pub struct Ownership {
+    /// The owner according to the Ingress routing table.
+    pub ingress: Owner,
+    /// The owner of a Gateway listener or route that named the host before any Ingress did.
+    pub gateway_before_ingress: Owner,
+    /// The namespace that has *proved* the host, by passing the CA's validation, and that still
+    /// requests it.
+    pub proved_by: Owner,
+}
 
-/// Returns the wanted certificates, and Events about invalid requests. A host to which the
-/// namespace is not entitled is left out, so that the certificate is still renewed for its other
-/// hosts. `max_hosts` is the limit for one certificate.
+/// Returns the wanted certificates, and Events about invalid requests. A host that the namespace
+/// does not own is left out, so that the certificate is still renewed for its other hosts.
+/// `max_hosts` is the limit for one certificate.
 pub fn collect(
     requesters: &[Requester],
     max_hosts: usize,
@@ -139,6 +126,24 @@ pub fn collect(
     }
     (collector.by_secret.into_values().collect(), events)
 }
+
+/// Returns the hosts that the requesters name, including hosts that cannot get a certificate now.
+/// The namespace stays the owner of a host that it has proved while the host is in this set.
+pub fn requested_hosts(requesters: &[Requester]) -> BTreeSet<&str> {
+    let mut all = Vec::from_iter(requesters);
+    // `collect` counts only the hosts of valid requesters against `MAX_HOSTS_OF_NAMESPACE`. Put
+    // those first, so that the same limit here keeps every host that gets a certificate.
+    all.sort_by_key(|requester| {
+        let is_valid = requester.refusal.is_none() && requester.is_served;
+        if is_valid { 0 } else { 1 }
+    });
+    let secrets = all.into_iter().flat_map(|requester| &requester.secrets);
+    let hosts = secrets.flat_map(|(_, hosts)| hosts).map(String::as_str);
+    hosts.take(MAX_HOSTS_OF_NAMESPACE).collect()
+}
+
+/// An Event's reason and message.
+type Problem = (&'static str, String);
 
 /// The certificates that [`collect`] has found so far.
 struct Collector<'a> {
@@ -225,28 +230,32 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     }
 }
 
-/// Returns the reason, if any, why the requester is not entitled to this host. A host belongs to
-/// the namespace that has a certificate for it, or else to the one that named it first.
+/// Returns the reason, if any, why the requester gets no certificate for this host. The first rule
+/// that applies decides:
+///
+/// 1. A host that another namespace has proved is refused.
+/// 2. An Ingress is refused unless the routing table gives the host to its namespace.
+/// 3. A host that this namespace has proved is allowed.
+/// 4. A host that nobody has proved is refused if another namespace named it first.
 ///
 /// The ACME challenge alone cannot decide this: all namespaces share the nodes' addresses, so any
 /// of them could answer it.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
-    let by_ingress = "an Ingress of another namespace has it";
-    let why = if owners.certificate == Owner::Other {
+    let taken_by_ingress = "an Ingress of another namespace has it";
+    let why = if owners.proved_by == Owner::Other {
         "another namespace has a certificate for it"
     } else if is_ingress && owners.ingress == Owner::Other {
-        // An Ingress needs a rule of its own namespace for the host, even for a proved host.
-        by_ingress
+        taken_by_ingress
     } else if is_ingress && owners.ingress == Owner::Nobody {
         "no rule serves it; add one with this host"
-    } else if owners.certificate == Owner::Own {
+    } else if owners.proved_by == Owner::Own {
         return None;
     } else {
-        // Nobody has proved the host, so it belongs to the namespace that named it first.
-        match owners.gateway {
+        // Rule 4: a Gateway or route named the host first, or else an Ingress may have.
+        match owners.gateway_before_ingress {
             Owner::Other => "a Gateway or route of another namespace named it first",
-            Owner::Nobody if owners.ingress == Owner::Other => by_ingress,
+            Owner::Nobody if owners.ingress == Owner::Other => taken_by_ingress,
             Owner::Nobody | Owner::Own => return None,
         }
     };
@@ -276,7 +285,7 @@ mod tests {
     fn a_namespace_gets_only_its_own_hosts() {
         let gateway_proxy = || Frontend::Gateway("uid".into());
         // The columns are the requester's kind, its frontend, its host, `Ownership::ingress`,
-        // `Ownership::certificate`, and a part of the expected Event (empty if there is no Event).
+        // `Ownership::proved_by`, and a part of the expected Event (empty if there is no Event).
         #[rustfmt::skip] // a table
         let cases = [
             ("Ingress", Frontend::Ingress, "a.test", Own, Nobody, ""),
@@ -292,17 +301,17 @@ mod tests {
             ("Gateway", gateway_proxy(), "A.test.", Nobody, Nobody, "is not a DNS name"),
             ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot validate a wildcard"),
         ];
-        for (kind, frontend, host, ingress, certificate, expected) in cases {
+        for (kind, frontend, host, ingress, proved_by, expected) in cases {
             let requester = requester(kind, frontend, vec![("tls".into(), vec![host.into()])]);
             let (wanted, events) = collect(&[requester], 100, |_| Ownership {
                 ingress,
-                gateway: Nobody,
-                certificate,
+                gateway_before_ingress: Nobody,
+                proved_by,
             });
             let event_text = String::from_iter(events.iter().map(ToString::to_string));
             assert!(
                 event_text.contains(expected),
-                "{kind} {ingress:?} {certificate:?}: {event_text}"
+                "{kind} {ingress:?} {proved_by:?}: {event_text}"
             );
             if expected.is_empty() {
                 assert_eq!(wanted.len(), 1);
@@ -317,8 +326,8 @@ mod tests {
     fn certificate_requests_are_limited_in_number_of_hosts_and_secrets() {
         let own = |_: &str| Ownership {
             ingress: Own,
-            gateway: Nobody,
-            certificate: Nobody,
+            gateway_before_ingress: Nobody,
+            proved_by: Nobody,
         };
         // `expected` is the number of certificates, and the total number of their hosts.
         for (secrets, hosts_per_secret, max_hosts, expected) in [
