@@ -115,12 +115,12 @@ impl<'a> Review<'a> {
     /// as a match.
     fn selects(&self, phase: &Phase, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
         let name_and_labels = NameAndLabels::of(&self.request, new, old);
-        phase.matchers().any(
-            |matcher| match self.request.matched(matcher, &name_and_labels) {
+        phase.matchers().any(|matcher| {
+            match self.request.matched_version(matcher, &name_and_labels) {
                 Ok(matched_version) => matched_version.is_some(),
                 Err(_) => true,
-            },
-        )
+            }
+        })
     }
 
     /// Runs one round of the mutating phase. Returns the object if it was changed.

@@ -1,6 +1,11 @@
-//! Limits the memory of responses that clients have not read yet. The [`Outbox`] counts a
-//! response's bytes until hyper has dropped its last reference to them, and charges them to a
-//! *holder*: a user, the namespace of a service account, or the address of an anonymous client.
+//! Limits the memory of responses that clients have not read yet. The [`Outbox`] charges that
+//! memory to a *holder*: a user, the namespace of a service account, or the address of an anonymous
+//! client. A response uses three kinds of memory:
+//!
+//! - Its *frames*, the chunks that its body yields. Each counts until hyper has written it.
+//! - *Retained* bytes, such as a list's converted items. They count until the body is dropped.
+//! - *Old revisions*: objects that the store has replaced, but that a slow list still refers to
+//!   (*pins*). Only the store knows their total size, so the caller of [`Outbox::sweep`] passes it.
 //!
 //! Once a second, [`Outbox::sweep`] aborts the responses that have made no progress for
 //! [`STALL_TIMEOUT`]. The outbox is *full* while more than [`total_limit`] bytes are in use. A
@@ -78,18 +83,18 @@ pub(crate) enum LongRunning {
 #[derive(Clone)]
 pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
 
-/// The count of one connection's unread bytes.
+/// One client connection, which all its responses share.
 #[derive(Clone)]
-pub(crate) struct Client {
-    bytes: Arc<AtomicU64>,
+pub(crate) struct Connection {
+    unread_bytes: Arc<AtomicU64>,
     /// Cancelling this token closes the connection.
     pub close: CancellationToken,
 }
 
-impl Client {
+impl Connection {
     pub(crate) fn new(close: CancellationToken) -> Self {
         Self {
-            bytes: Arc::default(),
+            unread_bytes: Arc::default(),
             close,
         }
     }
@@ -100,15 +105,15 @@ impl Client {
 /// 1. [`Outbox::admit`] may refuse the request before its handler runs.
 /// 2. [`Outbox::send`] registers a [`ResponseState`], and wraps the body in a [`TrackedBody`].
 /// 3. That body splits each frame into pieces for hyper. Each [`Piece`] holds two guards:
-///    [`FrameMemory`] counts the frame's bytes, and [`PendingData`] marks the response as waiting.
+///    [`ChargedBytes`] counts the frame's bytes, and [`PendingData`] marks the response as waiting.
 /// 4. hyper drops a piece once it has written it. Dropping the guards records the progress and,
 ///    after the frame's last piece, releases the bytes.
 /// 5. [`Outbox::sweep`] reads those counts, and aborts the responses that are stuck.
 pub(crate) struct Outbox {
-    begun: Instant,
+    created: Instant,
     responses: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
-    bytes: AtomicU64,
-    full: AtomicBool,
+    unread_bytes: AtomicU64,
+    is_full: AtomicBool,
     /// The holders that were over their share at the last sweep.
     over_share: Mutex<HashSet<Holder>>,
     /// Builds the 429 errors, whose `Retry-After` grows while requests keep being rejected.
@@ -118,37 +123,43 @@ pub(crate) struct Outbox {
 /// The progress of one response towards its client.
 struct ResponseState {
     outbox: Arc<Outbox>,
-    client: Client,
+    connection: Connection,
     /// Aborts only this response's HTTP/2 stream.
     stream: CancellationToken,
     sending_since: Instant,
     long_running: Option<LongRunning>,
     holder: Holder,
-    /// The handler's statement of the memory that the response uses besides its frames.
+    /// The handler's estimate of the retained and the pinned bytes, and whether the frames count
+    /// even if their buffers are shared (`owns_frames`).
     footprint: Footprint,
-    bytes: AtomicU64,
+    unread_bytes: AtomicU64,
     seat: Mutex<Option<Arc<dyn Send + Sync>>>,
-    /// The number of live [`PendingData`] guards. It is not zero while the response waits for its client.
+    /// The number of live [`PendingData`] guards. Above zero, the response waits for its client.
     pending: AtomicUsize,
     /// When the client last read a piece, or when the response began to wait for the client, in
-    /// milliseconds after `Outbox::begun`.
+    /// milliseconds after `Outbox::created`.
     last_progress: AtomicU64,
 }
 
 impl Outbox {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            begun: Instant::now(),
+            created: Instant::now(),
             responses: Default::default(),
-            bytes: AtomicU64::new(0),
-            full: AtomicBool::new(false),
+            unread_bytes: AtomicU64::new(0),
+            is_full: AtomicBool::new(false),
             over_share: Mutex::default(),
             retry_after: Mutex::default(),
         })
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.load(Relaxed)
+        self.unread_bytes.load(Relaxed)
+    }
+
+    /// Whether the unread bytes and the old revisions together exceed the total limit.
+    pub(crate) fn exceeds_limit(&self, old_revision_bytes: u64) -> bool {
+        self.unread_bytes.load(Relaxed) + old_revision_bytes > total_limit()
     }
 
     /// Checks that a large response may be started.
@@ -156,7 +167,7 @@ impl Outbox {
     /// # Errors
     /// 429 while the outbox is full.
     pub(crate) fn check_capacity(&self) -> Result<(), ApiError> {
-        if self.full.load(Relaxed) {
+        if self.is_full.load(Relaxed) {
             Err(self.retry_after.lock().reject())
         } else {
             Ok(())
@@ -165,18 +176,17 @@ impl Outbox {
 
     /// Refuses a holder that is over its share with 429.
     pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
-        // Only the periodic sweep knows how much memory slow lists hold in old revisions of
-        // objects, so this check leaves that memory out.
+        // Only the periodic sweep is told the size of the old revisions.
         let old_revision_bytes = 0;
-        if self.is_over(old_revision_bytes) {
-            let was_full = self.full.swap(true, Relaxed);
+        if self.exceeds_limit(old_revision_bytes) {
+            let was_full = self.is_full.swap(true, Relaxed);
             if !was_full {
                 // Sweep now, so that a burst of requests is refused without waiting for the next
                 // periodic sweep.
                 self.sweep(old_revision_bytes);
             }
         }
-        if self.full.load(Relaxed) && self.over_share.lock().contains(holder) {
+        if self.is_full.load(Relaxed) && self.over_share.lock().contains(holder) {
             return Err(self.retry_after.lock().reject());
         }
         Ok(())
@@ -187,7 +197,7 @@ impl Outbox {
     pub(crate) fn send(
         self: &Arc<Self>,
         mut response: Response<Body>,
-        client: &Client,
+        connection: &Connection,
         stream: CancellationToken,
     ) -> Result<Response<Body>, ApiError> {
         let seat = response.extensions_mut().remove::<Seat>();
@@ -195,20 +205,20 @@ impl Outbox {
         if response.body().is_end_stream() {
             return Ok(response);
         }
-        if client.bytes.load(Relaxed) > MAX_CONNECTION_BYTES {
+        if connection.unread_bytes.load(Relaxed) > MAX_CONNECTION_BYTES {
             return Err(too_many_requests(1));
         }
         let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
         footprint.owns_frames |= long_running == Some(LongRunning::Proxied);
         let state = Arc::new(ResponseState {
             outbox: self.clone(),
-            client: client.clone(),
+            connection: connection.clone(),
             stream,
             sending_since: Instant::now(),
             long_running,
             holder: response.extensions_mut().remove().unwrap_or_default(),
             footprint,
-            bytes: AtomicU64::new(0),
+            unread_bytes: AtomicU64::new(0),
             seat: Mutex::new(seat.map(|seat| seat.0)),
             pending: AtomicUsize::new(0),
             last_progress: AtomicU64::new(0),
@@ -218,35 +228,28 @@ impl Outbox {
         Ok(response.map(|body| {
             let sending = TrackedBody {
                 body,
-                rest: Bytes::new(),
-                memory: None,
+                rest_of_frame: Bytes::new(),
+                frame_charge: None,
                 pending: None,
-                _retained: FrameMemory::new(&state, footprint.retained),
+                _retained_charge: ChargedBytes::new(&state, footprint.retained),
                 state,
             };
             sending.boxed_unsync()
         }))
     }
 
-    /// Whether the total limit is exceeded. `old_revision_bytes` is the size of the objects that
-    /// the store has replaced, but that slow list responses still keep in memory (*pin*).
-    pub(crate) fn is_over(&self, old_revision_bytes: u64) -> bool {
-        self.bytes.load(Relaxed) + old_revision_bytes > total_limit()
-    }
-
     /// Aborts the stalled responses, and returns their number. Call it once a second.
-    /// `old_revision_bytes` is as in [`Self::is_over`].
     pub(crate) fn sweep(&self, old_revision_bytes: u64) -> usize {
-        let full = self.is_over(old_revision_bytes);
-        self.full.store(full, Relaxed);
+        let is_full = self.exceeds_limit(old_revision_bytes);
+        self.is_full.store(is_full, Relaxed);
         let responses = self.unfinished_responses();
         responses.iter().for_each(|state| state.free_seat_if_slow());
-        let over_share = if full {
-            largest_holders(&responses, old_revision_bytes)
+        let over_share = if is_full {
+            holders_over_share(&responses, old_revision_bytes)
         } else {
             HashSet::new()
         };
-        let is_overfull = self.bytes.load(Relaxed) > total_limit() + total_limit() / 2;
+        let is_overfull = self.unread_bytes.load(Relaxed) > total_limit() + total_limit() / 2;
         let short_timeout = if is_overfull {
             STALL_TIMEOUT_WHEN_OVERFULL
         } else {
@@ -278,13 +281,15 @@ impl Outbox {
     }
 
     fn elapsed_millis(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// The holders with at least half as many bytes as the largest holder. `old_revision_bytes` is the
-/// size of the old revisions that responses still pin.
-fn largest_holders(responses: &[Arc<ResponseState>], old_revision_bytes: u64) -> HashSet<Holder> {
+/// The holders with at least half as many bytes as the largest holder.
+fn holders_over_share(
+    responses: &[Arc<ResponseState>],
+    old_revision_bytes: u64,
+) -> HashSet<Holder> {
     #[derive(Default)]
     struct Usage {
         unread: u64,
@@ -293,7 +298,7 @@ fn largest_holders(responses: &[Arc<ResponseState>], old_revision_bytes: u64) ->
     let mut usage = HashMap::<&Holder, Usage>::new();
     for state in responses {
         let holder_usage = usage.entry(&state.holder).or_default();
-        holder_usage.unread += state.bytes.load(Relaxed);
+        holder_usage.unread += state.unread_bytes.load(Relaxed);
         if state.pending.load(Relaxed) > 0 {
             holder_usage.pinned += state.footprint.pinned as u64;
         }
@@ -336,28 +341,28 @@ impl ResponseState {
         is_stalled || (has_deadline && self.sending_since.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
     }
 
-    /// Resets the stream. If that was done before and the response still holds memory, closes the connection.
+    /// Resets the stream, or closes the connection if an earlier reset has not freed the response.
     fn abort(&self) {
         if self.stream.is_cancelled() {
-            self.client.close.cancel();
+            self.connection.close.cancel();
         } else {
             self.stream.cancel();
         }
     }
 }
 
-/// The memory that one frame of a response holds.
-struct FrameMemory {
+/// A guard that counts bytes as unread, for a response, for its connection and for the outbox.
+struct ChargedBytes {
     state: Arc<ResponseState>,
     bytes: u64,
 }
 
-impl FrameMemory {
+impl ChargedBytes {
     fn new(state: &Arc<ResponseState>, bytes: usize) -> Arc<Self> {
         let bytes = bytes as u64;
-        state.bytes.fetch_add(bytes, Relaxed);
-        state.outbox.bytes.fetch_add(bytes, Relaxed);
-        state.client.bytes.fetch_add(bytes, Relaxed);
+        state.unread_bytes.fetch_add(bytes, Relaxed);
+        state.outbox.unread_bytes.fetch_add(bytes, Relaxed);
+        state.connection.unread_bytes.fetch_add(bytes, Relaxed);
         Arc::new(Self {
             state: state.clone(),
             bytes,
@@ -365,15 +370,21 @@ impl FrameMemory {
     }
 }
 
-impl Drop for FrameMemory {
+impl Drop for ChargedBytes {
     fn drop(&mut self) {
-        self.state.bytes.fetch_sub(self.bytes, Relaxed);
-        self.state.outbox.bytes.fetch_sub(self.bytes, Relaxed);
-        self.state.client.bytes.fetch_sub(self.bytes, Relaxed);
+        self.state.unread_bytes.fetch_sub(self.bytes, Relaxed);
+        self.state
+            .outbox
+            .unread_bytes
+            .fetch_sub(self.bytes, Relaxed);
+        self.state
+            .connection
+            .unread_bytes
+            .fetch_sub(self.bytes, Relaxed);
     }
 }
 
-/// A guard for data that the client has not read yet.
+/// A guard that marks a response as waiting for its client. Dropping it records progress.
 struct PendingData(Arc<ResponseState>);
 
 impl PendingData {
@@ -402,7 +413,7 @@ impl Drop for PendingData {
 /// A part of a frame that was handed to hyper. It is dropped when its last byte has been written.
 struct Piece {
     bytes: Bytes,
-    _memory: Arc<FrameMemory>,
+    _frame_charge: Arc<ChargedBytes>,
     _pending: PendingData,
 }
 
@@ -415,15 +426,14 @@ impl AsRef<[u8]> for Piece {
 /// A response body whose memory and progress are tracked.
 struct TrackedBody {
     body: Body,
-    /// The part of the last frame that was not handed to hyper yet.
-    rest: Bytes,
-    memory: Option<Arc<FrameMemory>>,
+    /// The part of the current frame that was not handed to hyper yet.
+    rest_of_frame: Bytes,
+    frame_charge: Option<Arc<ChargedBytes>>,
     /// Marks the response as waiting for its client, from handing a piece to hyper until the next
     /// poll. The piece's own guard is not enough: hyper may copy a piece and drop it before the
     /// client has read it.
     pending: Option<PendingData>,
-    /// Counts the memory that the response keeps besides its frames, until the body is dropped.
-    _retained: Arc<FrameMemory>,
+    _retained_charge: Arc<ChargedBytes>,
     state: Arc<ResponseState>,
 }
 
@@ -438,31 +448,35 @@ impl http_body::Body for TrackedBody {
         // hyper is ready for more data, so it has passed the previous piece on.
         self.pending = None;
         // Fetch the next frame once the last one is used up.
-        if self.rest.is_empty() {
-            self.memory = None;
+        if self.rest_of_frame.is_empty() {
+            self.frame_charge = None;
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
                 other => return Poll::Ready(other),
             };
             match frame.into_data() {
                 Ok(data) if data.is_empty() => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                Ok(data) => self.rest = data,
+                Ok(data) => self.rest_of_frame = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
             // A buffer with other references is assumed to be shared, like an event for all
-            // watchers, and is not counted. `owns_frames` says to count it anyway.
-            let is_unshared = self.state.footprint.owns_frames || self.rest.is_unique();
-            let bytes = if is_unshared { self.rest.len() } else { 0 };
-            self.memory = Some(FrameMemory::new(&self.state, bytes));
+            // watchers. It is counted only if the response is known to own its frames.
+            let is_unshared = self.state.footprint.owns_frames || self.rest_of_frame.is_unique();
+            let bytes = if is_unshared {
+                self.rest_of_frame.len()
+            } else {
+                0
+            };
+            self.frame_charge = Some(ChargedBytes::new(&self.state, bytes));
         }
-        let size = self.rest.len().min(PIECE_BYTES);
-        let piece = self.rest.split_to(size);
+        let size = self.rest_of_frame.len().min(PIECE_BYTES);
+        let piece = self.rest_of_frame.split_to(size);
         self.pending = Some(PendingData::new(&self.state));
-        let piece = match &self.memory {
+        let piece = match &self.frame_charge {
             None => piece,
-            Some(memory) => Bytes::from_owner(Piece {
+            Some(charge) => Bytes::from_owner(Piece {
                 bytes: piece,
-                _memory: memory.clone(),
+                _frame_charge: charge.clone(),
                 _pending: PendingData::new(&self.state),
             }),
         };
@@ -470,11 +484,11 @@ impl http_body::Body for TrackedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.rest_of_frame.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.len() as u64;
+        let rest = self.rest_of_frame.len() as u64;
         let hint = self.body.size_hint();
         let mut all = SizeHint::new();
         if let Some(upper) = hint.upper() {

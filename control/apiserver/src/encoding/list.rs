@@ -30,7 +30,7 @@ use crate::encoding::shape::Include;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::{Accepted, Encoding};
 use format::{Encoder, Format};
-pub(crate) use format::{GRPC, with_type};
+pub(crate) use format::{GRPC, ensure_type_meta};
 pub(crate) use item::Item;
 use item::{ItemShape, push_without_type_meta};
 
@@ -132,7 +132,9 @@ impl List {
         let format = match accepted.encoding {
             _ if is_grpc => Format::Grpc,
             Encoding::Yaml => Format::Yaml,
-            Encoding::Protobuf if format::protobuf(&self.api_version, &self.kind).is_ok() => {
+            Encoding::Protobuf
+                if format::protobuf_encoder(&self.api_version, &self.kind).is_ok() =>
+            {
                 Format::Protobuf
             }
             Encoding::Json if accepted.pretty => Format::Pretty,
@@ -150,8 +152,8 @@ impl List {
                 api_version: self.api_version,
                 kind: self.kind,
                 metadata: self.metadata,
-                head,
-                field,
+                json_before_items: head,
+                items_field: field,
                 shape: self.shape,
             };
             if is_large {

@@ -101,7 +101,7 @@ where
     // Such a request waits for its turn here, and any other continues at once.
     let _turn = pools::unless_revoked(
         body_memory.as_ref(),
-        decoding_memory.turn(context, deadline),
+        decoding_memory.wait_for_turn(context, deadline),
     )
     .await
     .inspect_err(count_termination)?;

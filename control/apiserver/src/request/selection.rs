@@ -199,7 +199,7 @@ impl Selection {
             });
         }
         for requirement in &requirements {
-            if !resource.selectable(&requirement.path) {
+            if !resource.is_selectable(&requirement.path) {
                 return Err(ApiError::bad_request(format!(
                     "field label not supported: {}",
                     requirement.path

@@ -53,7 +53,7 @@ impl Housekeeping {
         // Old revisions of objects (`superseded`) count towards the memory limit of unread
         // responses. Paginated lists keep such revisions alive, so drop their snapshots before
         // aborting responses.
-        while self.outbox.is_over(self.store.superseded())
+        while self.outbox.exceeds_limit(self.store.superseded())
             && self.pagination_snapshots.forget_oldest()
         {}
         self.outbox.sweep(self.store.superseded())

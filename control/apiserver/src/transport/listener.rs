@@ -1,4 +1,4 @@
-//! Accepts the API server's connections ([`serve`]), and serves each in a task ([`connection`]).
+//! Accepts the API server's connections ([`serve`]), and runs each in a task ([`run_connection`]).
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness. It
 //! also has a limit on streams, and bounded buffers in both directions. On shutdown it is closed
@@ -6,14 +6,19 @@
 //! ([`crate::connection::slots`]). A client that stops reading is disconnected
 //! ([`crate::connection::outbox`]).
 //!
-//! Nodes' heartbeats must stay fast under load. So a connection that only renews a node's Lease
-//! moves to a dedicated thread ([`Placement`]), and only a limited number of list and watch
-//! responses are runnable at once ([`Pacer`]).
+//! Nodes' heartbeats must stay fast under load. So the [`Pacer`] limits how many list and watch
+//! responses are runnable at once, and a node's Lease renewals run on the dedicated *Lease thread*.
+//! Each connection has a [`Placement`], which moves it between threads:
+//!
+//! 1. The connection starts on Tokio's worker threads.
+//! 2. After a node has renewed its Lease over it, the connection moves to the Lease thread.
+//! 3. Any other request moves it back. Under HTTP/1, that request waits for the move. Under HTTP/2,
+//!    the request is a task of its own, which [`StreamExecutor`] starts on the workers at once.
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
 use crate::connection::holder::Holder;
-use crate::connection::outbox::{Client, LongRunning, Outbox};
+use crate::connection::outbox::{Connection, LongRunning, Outbox};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
@@ -56,42 +61,6 @@ const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
 const SEND_BUFFER: usize = 128 * 1024;
 /// `TCP_NOTSENT_LOWAT`: the most bytes that the kernel buffers for a client without having sent them.
 const MAX_UNSENT_BYTES: u32 = 128 * 1024;
-
-tokio::task_local! {
-    /// Aborts the HTTP/2 stream that the current task serves.
-    static STREAM: CancellationToken;
-}
-
-/// Runs each HTTP/2 stream as a task that can be aborted on its own. After an abort, hyper resets
-/// the stream and drops its buffered data.
-#[derive(Clone)]
-struct StreamExecutor {
-    placement: Arc<Placement>,
-    workers: Handle,
-}
-
-impl<F> hyper::rt::Executor<F> for StreamExecutor
-where
-    F: Future + Send + 'static,
-{
-    fn execute(&self, stream: F) {
-        let abort = CancellationToken::new();
-        let aborted = abort.clone();
-        let task = STREAM.scope(abort, async move {
-            tokio::select! {
-                _ = stream => {}
-                () = aborted.cancelled() => {}
-            }
-        });
-        // A Lease renewal stays on this thread, and any other request goes to Tokio's workers.
-        // `placement` knows which this is, because hyper calls the service before the executor.
-        if self.placement.wants_dedicated() {
-            caravel_host::spawn(task);
-        } else {
-            self.workers.spawn(task);
-        }
-    }
-}
 
 /// Responds to the requests of all connections.
 pub(crate) trait Handler: Send + Sync {
@@ -149,22 +118,22 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let client = Client::new(CancellationToken::new());
-        let Ok(slot) = connections.admit(address.ip(), client.close.clone()) else {
+        let connection = Connection::new(CancellationToken::new());
+        let Ok(slot) = connections.admit(address.ip(), connection.close.clone()) else {
             tracing::debug!(%address, "too many connections");
             continue;
         };
         let accepted = Accepted {
             stream,
             address,
-            client,
+            connection,
             slot: Arc::new(slot),
         };
         let (server, acceptor, shutdown) = (server.clone(), acceptor.clone(), shutdown.clone());
         let (pacer, lease_thread) = (pacer.clone(), lease_thread.clone());
         tracker.spawn(async move {
             let placement = Arc::new(Placement::default());
-            let work = connection(
+            let work = run_connection(
                 server,
                 pacer,
                 placement.clone(),
@@ -177,7 +146,7 @@ pub(crate) async fn serve(
             }
         });
     }
-    // Close the port, so that a client is refused and tries another server instead of waiting for a handshake.
+    // Close the port, so that a client tries another server instead of waiting for a handshake.
     drop(listener);
     server.shutting_down.cancel();
     tracker.close();
@@ -196,20 +165,14 @@ pub(crate) async fn serve(
 struct Accepted {
     stream: TcpStream,
     address: SocketAddr,
-    /// Cancelling the token `client.close` closes this connection at once.
-    client: Client,
+    /// The outbox's handle. Cancelling `connection.close` closes the connection at once.
+    connection: Connection,
     /// Counts this connection against the limit on connections.
     slot: Arc<Slot>,
 }
 
-/// Serves one connection, in three phases:
-///
-/// 1. It completes the TLS handshake, and identifies the peer.
-/// 2. hyper calls `service` for each request. `service` records the request's arrival, calls the
-///    handler, and passes the response through the pacer and the outbox.
-/// 3. The connection ends. At shutdown or when it is idle, open requests get a grace period. If its
-///    certificate is no longer trusted, or a limit has closed it, it is dropped at once.
-async fn connection(
+/// Serves one connection, from its TLS handshake until it is closed.
+async fn run_connection(
     server: Arc<Server>,
     pacer: Arc<Pacer>,
     placement: Arc<Placement>,
@@ -220,15 +183,16 @@ async fn connection(
     let Accepted {
         stream,
         address,
-        client,
+        connection,
         slot,
     } = accepted;
+    // Phase 1: complete the TLS handshake, and identify the peer.
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
     let activity = Arc::new(Activity::new());
     let socket = Socket::new(stream, placement.clone(), slot.clone(), activity.clone());
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
-    let Some(timed_handshake) = client.close.run_until_cancelled(handshake).await else {
+    let Some(timed_handshake) = connection.close.run_until_cancelled(handshake).await else {
         return Ok(());
     };
     let handshake_result = timed_handshake?;
@@ -237,37 +201,40 @@ async fn connection(
     let peer = peer_of(address, tls_stream.get_ref().1);
     // This future completes if a CA rotation stops trusting the client's certificate.
     let revoked = server.authority.revoked(peer.certificates.clone());
-    let identity = (server.authority.clone(), peer.clone());
+    let cas_and_peer = (server.authority.clone(), peer.clone());
     let service_activity = activity.clone();
-    let closed = client.close.clone();
+    let closed = connection.close.clone();
     let executor = StreamExecutor {
         placement: placement.clone(),
         workers: Handle::current(),
     };
+
+    // Phase 2: serve requests. hyper calls `service` for each one. The closure records the arrival,
+    // and its future calls the handler and passes the response through the pacer and the outbox.
     let service =
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
-            // This is `Some` if the request is a Lease renewal that may run on the dedicated
-            // thread.
+            // `renewal` is `Some` for a Lease renewal that may run on the Lease thread. Any other
+            // request sends the connection back to the workers.
             let renewal = placement.arrive(&request, service_activity.is_idle());
             let (placement, peer) = (placement.clone(), peer.clone());
             let server = server.clone();
             // The connection is not idle until this guard is dropped with the response's body.
             let open_request = Activity::open(&service_activity);
-            let client = client.clone();
+            let connection = connection.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
             // A large request enlarges the read buffer, so the connection then counts for more.
-            slot.request_arrived(buffered_body(&request));
+            slot.request_arrived(buffered_body_bytes(&request));
             request.extensions_mut().insert(peer.clone());
             let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
                 if request.version() < http::Version::HTTP_2 {
-                    // Wait until the connection has moved to the right thread for this request.
+                    // An HTTP/1 request runs in the connection's task, so wait for any move.
                     placement.settled().await;
                 }
                 // This token aborts the request's HTTP/2 stream, or else its whole connection.
-                let abort = STREAM.try_with(Clone::clone);
-                let abort = abort.unwrap_or_else(|_| client.close.clone());
+                let abort = ABORT_STREAM.try_with(Clone::clone);
+                let abort = abort.unwrap_or_else(|_| connection.close.clone());
                 request.extensions_mut().insert(Abort(abort.clone()));
                 let response = server.handler.handle(request).await;
                 // The handler puts the request's user, the *holder*, into the response's
@@ -278,7 +245,7 @@ async fn connection(
                 if response.status() == http::StatusCode::SWITCHING_PROTOCOLS {
                     slot.upgraded();
                 }
-                // Only a node's successful renewal earns the connection the dedicated thread.
+                // A node's successful renewal moves the connection to the Lease thread.
                 let is_node = peer.is_node();
                 if let Some(renewal) = renewal
                     && response.status().is_success()
@@ -301,7 +268,7 @@ async fn connection(
                 let response = response.map(|body| pacer.pace(body, class, holder));
                 let response = server
                     .outbox
-                    .send(response, &client, abort)
+                    .send(response, &connection, abort)
                     .unwrap_or_else(|error| respond::error(&error, Default::default()));
                 Ok::<_, std::convert::Infallible>(
                     response.map(|body| open_request.until_sent(body)),
@@ -311,9 +278,10 @@ async fn connection(
     let builder = http_builder(executor);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(tls_stream), service);
     tokio::pin!(serving);
-    // This future completes when the server wants to end the connection. It yields whether open
-    // requests may finish first.
-    let ends_gracefully = poll_only_when_woken(async {
+
+    // Phase 3: close the connection. `must_close` completes when the server wants that, and yields
+    // whether open requests get the grace period to finish.
+    let must_close = poll_only_when_woken(async {
         tokio::select! {
             () = revoked => false,
             () = closed.cancelled() => false,
@@ -323,15 +291,51 @@ async fn connection(
         }
     });
     tokio::select! {
-        // An upgraded connection outlives this task, so `revoked` cannot close it. The task-local
-        // `CLIENT` hands it the CAs and the certificate, so that it can make that check itself.
-        done = CLIENT.scope(identity, serving.as_mut()) => return done,
-        is_graceful = ends_gracefully => if !is_graceful {
+        // An upgraded connection, such as a WebSocket, outlives this task and `revoked`. It takes
+        // `cas_and_peer` from the task-local `CLIENT`, and watches for the revocation itself.
+        done = CLIENT.scope(cas_and_peer, serving.as_mut()) => return done,
+        is_graceful = must_close => if !is_graceful {
             return Ok(());
         },
     }
     serving.as_mut().graceful_shutdown();
     tokio::time::timeout(GRACE_PERIOD, serving).await?
+}
+
+tokio::task_local! {
+    /// Aborts the HTTP/2 stream that the current task serves.
+    static ABORT_STREAM: CancellationToken;
+}
+
+/// Runs each HTTP/2 stream as a task that can be aborted on its own. After an abort, hyper resets
+/// the stream and drops its buffered data.
+#[derive(Clone)]
+struct StreamExecutor {
+    placement: Arc<Placement>,
+    workers: Handle,
+}
+
+impl<F> hyper::rt::Executor<F> for StreamExecutor
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, stream: F) {
+        let abort = CancellationToken::new();
+        let aborted = abort.clone();
+        let task = ABORT_STREAM.scope(abort, async move {
+            tokio::select! {
+                _ = stream => {}
+                () = aborted.cancelled() => {}
+            }
+        });
+        // hyper calls the service before the executor, so `placement` has already seen this
+        // request. A renewal stays on the connection's current thread, normally the Lease thread.
+        if self.placement.wants_dedicated() {
+            caravel_host::spawn(task);
+        } else {
+            self.workers.spawn(task);
+        }
+    }
 }
 
 /// Describes the client of a connection whose TLS handshake has completed.
@@ -377,7 +381,7 @@ fn http_builder(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
 
 /// The bytes of a body that pass through the connection's read buffer. It is 0 for HTTP/2, which
 /// reads only one frame at a time.
-fn buffered_body(request: &http::Request<hyper::body::Incoming>) -> usize {
+fn buffered_body_bytes(request: &http::Request<hyper::body::Incoming>) -> usize {
     if request.version() >= http::Version::HTTP_2 {
         return 0;
     }

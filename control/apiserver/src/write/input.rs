@@ -51,8 +51,7 @@ impl Input {
     ) -> Result<Box<dyn Object>, ApiError> {
         let resource = caravel_registry::resource(resource_type);
         let object = match self.typed.take() {
-            // `adopt` reuses the typed object where decoding the JSON would give the same result.
-            Some(object) => resource.adopt(object, &self.json),
+            Some(object) => resource.reuse_or_decode(object, &self.json),
             None => resource.decode(&self.json),
         };
         object.map_err(|error| ApiError::bad_request(error.to_string()))

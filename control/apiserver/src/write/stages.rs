@@ -58,7 +58,7 @@ struct Write<'a> {
     /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
     managed_fields: Bytes,
     /// As in Kubernetes, a create with a resourceVersion is refused only after admission.
-    is_create_with_version: bool,
+    create_has_resource_version: bool,
     warnings: Vec<String>,
     now: Timestamp,
 }
@@ -147,8 +147,8 @@ impl<'w> Writer<'w> {
                 .commit(&mut transaction, new, encoded, &mut results)
                 .await?
             {
-                commit::Step::Done(outcome) => return Ok(outcome),
-                commit::Step::DependencyChanged(new) => unallocated.unwrap_or(new),
+                commit::CommitResult::Done(outcome) => return Ok(outcome),
+                commit::CommitResult::DependencyChanged(new) => unallocated.unwrap_or(new),
             };
         }
     }

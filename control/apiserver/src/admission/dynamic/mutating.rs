@@ -101,11 +101,7 @@ pub(super) async fn round(
         let may_reinvoke = hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded");
         rounds.record_call(position, patched.is_some(), may_reinvoke);
         if let Some(patched) = patched {
-            let mutated = NewAndOld::new(
-                versioned.resource_type.clone(),
-                patched,
-                versioned.old.clone(),
-            );
+            let mutated = NewAndOld::new(versioned.version.clone(), patched, versioned.old.clone());
             objects = with_mutation(request, &objects, &mutated).await?;
         }
     }
@@ -120,16 +116,10 @@ async fn with_mutation(
     objects: &NewAndOld,
     mutated: &NewAndOld,
 ) -> Result<Arc<NewAndOld>, ApiError> {
-    let without_old = NewAndOld::new(
-        mutated.resource_type.clone(),
-        mutated.new.clone(),
-        Arc::default(),
-    );
-    let converted = request
-        .in_version(&without_old, &objects.resource_type)
-        .await?;
+    let without_old = NewAndOld::new(mutated.version.clone(), mutated.new.clone(), Arc::default());
+    let converted = request.in_version(&without_old, &objects.version).await?;
     Ok(NewAndOld::new(
-        objects.resource_type.clone(),
+        objects.version.clone(),
         converted.new.clone(),
         objects.old.clone(),
     ))

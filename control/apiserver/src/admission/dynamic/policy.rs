@@ -22,10 +22,10 @@ async fn objects_if_matched(
     objects: &Arc<NewAndOld>,
 ) -> Result<Option<Arc<NewAndOld>>, ApiError> {
     let name_and_labels = NameAndLabels::of_json(request, objects);
-    match request.matched(&policy.matcher, &name_and_labels)? {
+    match request.matched_version(&policy.matcher, &name_and_labels)? {
         Some(resource_type)
             if request
-                .matched(&binding.matcher, &name_and_labels)?
+                .matched_version(&binding.matcher, &name_and_labels)?
                 .is_some() =>
         {
             request.in_version(objects, resource_type).await.map(Some)

@@ -1,5 +1,9 @@
-//! A request as webhooks and policies see it: its attributes, and its objects as JSON in the API
-//! version that a rule matches.
+//! A request as admission webhooks and policies see it: its attributes, and its objects as JSON.
+//!
+//! A webhook gets the objects in the API version that its rule matches. For example, a client
+//! updates a HorizontalPodAutoscaler in `autoscaling/v2`, and a rule names only `autoscaling/v1`.
+//! [`Request::matched_version`] then returns v1, and [`Request::in_version`] converts the objects
+//! to it. In this file, an API *version* of a resource is a [`ResourceType`].
 //!
 //! A few requests have a *special body*, whose kind is not the resource's own, such as the Scale of
 //! the subresource `scale`. A Scale is derived from the stored object, and converted back after a
@@ -8,7 +12,8 @@
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
 use crate::conversion;
-use crate::encoding::{scale, version};
+use crate::encoding::scale;
+use crate::encoding::version::{from_value, to_value};
 use crate::request::context::Annotations;
 use crate::request::target::Target;
 use bytes::Bytes;
@@ -39,21 +44,21 @@ type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
 
 pub(super) struct Request<'a> {
     pub caller: Caller<'a>,
-    /// The request's object. `target.version` is its resource in the client's API version, and
-    /// `target.resource_type` is the same resource in the server's internal version.
+    /// The object that the request addresses. `target.version` is the version that the client used.
     pub target: Target,
     pub operation: &'static str,
     pub responses: Mutex<Responses>,
+    /// The request's CreateOptions, UpdateOptions or the like.
     options: Value,
-    /// The requested API version of the resource, followed by its equivalent versions.
-    versions: Vec<ResourceTypeRef>,
+    /// The versions in which a rule can match this request. The client's version is the first.
+    equivalent_versions: Vec<ResourceTypeRef>,
     /// The group, version and kind of a special body, or `None` for an ordinary request.
-    body_kind: Option<(&'static str, &'static str, &'static str)>,
+    special_body_kind: Option<(&'static str, &'static str, &'static str)>,
 }
 
 /// The new and the old object as JSON, in one API version. An absent object is null.
 pub(super) struct NewAndOld {
-    pub resource_type: ResourceTypeRef,
+    pub version: ResourceTypeRef,
     pub new: Value,
     pub old: Arc<Value>,
     /// The CEL variables `object`, `oldObject`, `request` and `namespaceObject`, each built on
@@ -62,9 +67,9 @@ pub(super) struct NewAndOld {
 }
 
 impl NewAndOld {
-    pub(super) fn new(resource_type: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
+    pub(super) fn new(version: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
         Arc::new(Self {
-            resource_type,
+            version,
             new,
             old,
             variables: Default::default(),
@@ -75,8 +80,8 @@ impl NewAndOld {
 /// The name of a request's object, and the labels of the new and the old object.
 pub(super) struct NameAndLabels {
     name: String,
-    /// The labels of the new object and then those of the old object. An absent object has no item.
-    labels: Vec<BTreeMap<String, String>>,
+    /// `[new, old]` for an update, `[new]` for a create, and `[old]` for a deletion.
+    labels_new_then_old: Vec<BTreeMap<String, String>>,
 }
 
 impl NameAndLabels {
@@ -85,7 +90,7 @@ impl NameAndLabels {
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
     ) -> Self {
-        let labels_of = |object: &dyn Object| match request.body_kind {
+        let labels_of = |object: &dyn Object| match request.special_body_kind {
             // The only special body that is derived from these objects is a Scale, without labels.
             Some(_) => BTreeMap::new(),
             None => object.meta().labels.clone().unwrap_or_default(),
@@ -93,7 +98,7 @@ impl NameAndLabels {
         let name_in_body = new.and_then(|new| new.meta().name.as_deref());
         Self {
             name: request.name(name_in_body).to_owned(),
-            labels: new.into_iter().chain(old).map(labels_of).collect(),
+            labels_new_then_old: new.into_iter().chain(old).map(labels_of).collect(),
         }
     }
 
@@ -109,7 +114,7 @@ impl NameAndLabels {
             name: request
                 .name(objects.new["metadata"]["name"].as_str())
                 .to_owned(),
-            labels: both
+            labels_new_then_old: both
                 .filter_map(|object| object.get("metadata"))
                 .map(labels)
                 .collect(),
@@ -128,13 +133,13 @@ impl<'a> Request<'a> {
         let (requested, subresource) = (&target.version, target.subresource);
         let catalog = snapshot.catalog();
         // The equivalent versions are those that share the storage and have the same subresource.
-        let others = catalog.resource_types().filter(|resource_type| {
+        let others = catalog.resource_types().filter(|other| {
             requested.is_stored()
-                && resource_type.storage == requested.storage
-                && *resource_type != requested
-                && (subresource.is_empty() || resource_type.subresource(subresource).is_some())
+                && other.storage == requested.storage
+                && *other != requested
+                && (subresource.is_empty() || other.subresource(subresource).is_some())
         });
-        let body_kind = match (requested.plural.as_str(), subresource) {
+        let special_body_kind = match (requested.plural.as_str(), subresource) {
             (_, "scale") => Some(("autoscaling", "v1", "Scale")),
             // The remaining special bodies exist only in the core group.
             _ if !requested.group.is_empty() => None,
@@ -155,15 +160,15 @@ impl<'a> Request<'a> {
             operation,
             responses: Mutex::default(),
             options,
-            versions: [requested].into_iter().chain(others).cloned().collect(),
-            body_kind,
+            equivalent_versions: [requested].into_iter().chain(others).cloned().collect(),
+            special_body_kind,
         }
     }
 
     /// The attributes of this request that rules match on.
     pub(super) fn subject<'n>(&self, name: Option<&'n str>) -> Subject<'_, 'n> {
         Subject {
-            versions: &self.versions,
+            versions: &self.equivalent_versions,
             subresource: self.target.subresource,
             operation: self.operation,
             name,
@@ -173,7 +178,7 @@ impl<'a> Request<'a> {
     /// The object's name. On creation it comes from the body, and is empty until a name has been
     /// generated.
     pub(super) fn name<'s>(&'s self, in_body: Option<&'s str>) -> &'s str {
-        if self.operation == "CREATE" && self.body_kind.is_none() {
+        if self.operation == "CREATE" && self.special_body_kind.is_none() {
             in_body.unwrap_or_default()
         } else {
             &self.target.name
@@ -204,20 +209,19 @@ impl<'a> Request<'a> {
 
     /// The API version in which `matcher` matches this request, or `None` if its rules or selectors
     /// do not match.
-    pub(super) fn matched(
+    pub(super) fn matched_version(
         &self,
         matcher: &Matcher,
         name_and_labels: &NameAndLabels,
     ) -> Result<Option<&ResourceTypeRef>, ApiError> {
-        let Some(resource_type) =
-            matcher.matched_version(&self.subject(Some(&name_and_labels.name)))
+        let Some(version) = matcher.matched_version(&self.subject(Some(&name_and_labels.name)))
         else {
             return Ok(None);
         };
         // The `objectSelector` may match either the new or the old object.
         let is_object_selected = matcher.objects.is_empty()
             || name_and_labels
-                .labels
+                .labels_new_then_old
                 .iter()
                 .any(|labels| matcher.objects.matches(labels));
         if !is_object_selected {
@@ -226,11 +230,11 @@ impl<'a> Request<'a> {
         let is_namespace_selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            // A Namespace is matched by its own labels. `first` takes those of the new object, if
-            // there is one. In a write to a subresource, `last` takes those of the stored object.
+            // A Namespace is matched by its own labels: the new ones in a write to the Namespace
+            // itself, and the old ones in a write to a subresource or in a deletion.
             let labels = match self.target.subresource {
-                "" => name_and_labels.labels.first(),
-                _ => name_and_labels.labels.last(),
+                "" => name_and_labels.labels_new_then_old.first(),
+                _ => name_and_labels.labels_new_then_old.last(),
             };
             labels.is_some_and(|labels| matcher.namespaces.matches(labels))
         } else {
@@ -238,45 +242,45 @@ impl<'a> Request<'a> {
             self.namespace()?
                 .is_none_or(|namespace| matcher.namespaces.matches(&namespace.meta.labels))
         };
-        Ok(is_namespace_selected.then_some(resource_type))
+        Ok(is_namespace_selected.then_some(version))
     }
 
-    /// The group, version and kind of the request's body in the API version `resource_type`.
-    fn kind<'s>(&self, resource_type: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
-        self.body_kind.unwrap_or((
-            &resource_type.group,
-            &resource_type.version,
-            &resource_type.kind,
-        ))
+    /// The group, version and kind of the request's body in `version`.
+    fn body_kind_in<'s>(&self, version: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
+        self.special_body_kind
+            .unwrap_or((&version.group, &version.version, &version.kind))
     }
 
     /// `apiVersion` and `kind` of the request's body.
     pub(super) fn type_meta(&self) -> (Value, Value) {
-        let (group, version, kind) = self.kind(&self.target.version);
+        let (group, version, kind) = self.body_kind_in(&self.target.version);
         (
             format!("{group}/{version}").trim_start_matches('/').into(),
             kind.into(),
         )
     }
 
-    /// The schema of the request's body in the API version `resource_type`.
-    pub(super) fn types<'s>(&self, resource_type: &'s ResourceType) -> caravel_schema::TypeRef<'s> {
-        match self.body_kind {
+    /// The schema of the request's body in `version`.
+    pub(super) fn body_schema_in<'s>(
+        &self,
+        version: &'s ResourceType,
+    ) -> caravel_schema::TypeRef<'s> {
+        match self.special_body_kind {
             Some(_) => caravel_schema::Schema::untyped(),
-            None => caravel_registry::types(resource_type),
+            None => caravel_registry::types(version),
         }
     }
 
     /// An AdmissionRequest without its uid and its objects.
     pub(super) fn attributes(&self, objects: &NewAndOld) -> Value {
-        let kind = |resource_type: &ResourceType| {
-            let (group, version, kind) = self.kind(resource_type);
-            json!({"group": group, "version": version, "kind": kind})
+        let kind = |version: &ResourceType| {
+            let (group, version_name, kind) = self.body_kind_in(version);
+            json!({"group": group, "version": version_name, "kind": kind})
         };
-        let resource = |resource_type: &ResourceType| json!({"group": resource_type.group.as_str(), "version": resource_type.version.as_str(), "resource": resource_type.plural.as_str()});
+        let resource = |version: &ResourceType| json!({"group": version.group.as_str(), "version": version.version.as_str(), "resource": version.plural.as_str()});
         let mut attributes = json!({
-            "kind": kind(&objects.resource_type),
-            "resource": resource(&objects.resource_type),
+            "kind": kind(&objects.version),
+            "resource": resource(&objects.version),
             "requestKind": kind(&self.target.version),
             "requestResource": resource(&self.target.version),
             "operation": self.operation,
@@ -306,12 +310,12 @@ impl<'a> Request<'a> {
 
     /// A 403 error for this request, such as `pods "x" is forbidden: why`.
     pub(super) fn forbidden(&self, objects: &NewAndOld, why: &str) -> ApiError {
-        let (resource_type, meta) = (&self.target.version, &objects.new["metadata"]);
+        let (version, meta) = (&self.target.version, &objects.new["metadata"]);
         let name = match self.name(meta["name"].as_str()) {
             "" => meta["generateName"].as_str().unwrap_or_default(),
             name => name,
         };
-        ApiError::forbidden_because(&resource_type.group, &resource_type.plural, name, why)
+        ApiError::forbidden_because(&version.group, &version.plural, name, why)
     }
 
     /// Encodes the objects as JSON in the request's API version, or as Scales for the `scale`
@@ -321,24 +325,23 @@ impl<'a> Request<'a> {
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
     ) -> Result<Arc<NewAndOld>, ApiError> {
-        let resource_type = &self.target.version;
+        let version = &self.target.version;
         let encode = |object: Option<&dyn Object>| match object {
             None => Ok(Value::Null),
             // Of the special bodies, only a Scale is derived from a stored object.
-            Some(object) if self.body_kind.is_some() => {
+            Some(object) if self.special_body_kind.is_some() => {
                 scale::of(&self.target.resource_type, &object.to_value())
                     .map_err(ApiError::internal)
             }
-            Some(object) => Ok(version::to_value(resource_type, object)),
+            Some(object) => Ok(to_value(version, object)),
         };
         let (new, mut old) = (encode(new)?, encode(old)?);
-        // In a deletion, a custom resource is still in the version that it was stored in. If the
-        // resource has a conversion webhook, that webhook must produce the request's version.
-        if self.operation == "DELETE" && conversion::has_webhook(resource_type) {
-            // A webhook needs only the target version, so the same type also fills in for `from`.
-            old = self.convert(old, resource_type, resource_type).await?;
+        // In a deletion, a custom resource is still in the version that it was stored in, so its
+        // webhook must convert it to the client's version. `convert` ignores `from` in that case.
+        if self.operation == "DELETE" && conversion::has_webhook(version) {
+            old = self.convert(old, version, version).await?;
         }
-        Ok(NewAndOld::new(resource_type.clone(), new, Arc::new(old)))
+        Ok(NewAndOld::new(version.clone(), new, Arc::new(old)))
     }
 
     /// Decodes the JSON that a webhook or policy has mutated. If the JSON is a Scale, returns a
@@ -348,25 +351,24 @@ impl<'a> Request<'a> {
         mutated: &Value,
         object: &dyn Object,
     ) -> Result<Box<dyn Object>, ApiError> {
-        if self.body_kind.is_none() {
-            return version::from_value(&self.target.version, mutated.clone())
-                .map_err(ApiError::internal);
+        if self.special_body_kind.is_none() {
+            return from_value(&self.target.version, mutated.clone()).map_err(ApiError::internal);
         }
         let replicas = &mutated["spec"]["replicas"];
-        let number = if replicas.is_null() {
+        let replica_count = if replicas.is_null() {
             Some(0)
         } else {
             replicas
                 .as_i64()
-                .and_then(|number| i32::try_from(number).ok())
+                .and_then(|replica_count| i32::try_from(replica_count).ok())
         };
-        let number = number.ok_or_else(|| {
+        let replica_count = replica_count.ok_or_else(|| {
             ApiError::internal(
                 "a mutation set spec.replicas to a value that is not a 32-bit integer",
             )
         })?;
         let mut value = object.to_value();
-        scale::set_replicas(&self.target.resource_type, &mut value, number);
+        scale::set_replicas(&self.target.resource_type, &mut value, replica_count);
         self.target
             .resource()
             .from_value(value)
@@ -376,53 +378,50 @@ impl<'a> Request<'a> {
     /// Decodes and defaults the result of a mutation.
     pub(super) fn defaulted(
         &self,
-        resource_type: &ResourceType,
+        version: &ResourceType,
         mutated: Value,
     ) -> Result<Value, String> {
         if mutated.to_string().len() > crate::connection::body::MAX_BODY {
             return Err("the mutated object is too large".to_owned());
         }
-        if self.body_kind.is_some() {
+        if self.special_body_kind.is_some() {
             if !mutated.is_object() {
                 return Err("the result is not an object".to_owned());
             }
             return Ok(mutated);
         }
-        let mut object =
-            version::from_value(resource_type, mutated).map_err(|error| error.to_string())?;
-        caravel_registry::resource(resource_type).apply_defaults(&mut *object);
-        Ok(version::to_value(resource_type, &*object))
+        let mut object = from_value(version, mutated).map_err(|error| error.to_string())?;
+        caravel_registry::resource(version).apply_defaults(&mut *object);
+        Ok(to_value(version, &*object))
     }
 
     /// Converts both objects to another API version of their resource.
     pub(super) async fn in_version(
         &self,
         objects: &Arc<NewAndOld>,
-        resource_type: &ResourceTypeRef,
+        version: &ResourceTypeRef,
     ) -> Result<Arc<NewAndOld>, ApiError> {
-        if objects.resource_type == *resource_type {
+        if objects.version == *version {
             return Ok(objects.clone());
         }
         let new = self
-            .convert(objects.new.clone(), &objects.resource_type, resource_type)
+            .convert(objects.new.clone(), &objects.version, version)
             .await?;
         let old = self
-            .convert(
-                (*objects.old).clone(),
-                &objects.resource_type,
-                resource_type,
-            )
+            .convert((*objects.old).clone(), &objects.version, version)
             .await?;
-        Ok(NewAndOld::new(resource_type.clone(), new, Arc::new(old)))
+        Ok(NewAndOld::new(version.clone(), new, Arc::new(old)))
     }
 
+    /// Converts one object to the version `to`. `from` is used only for a built-in kind, because a
+    /// custom resource names its current version in its `apiVersion`.
     async fn convert(
         &self,
         mut object: Value,
         from: &ResourceType,
         to: &ResourceType,
     ) -> Result<Value, ApiError> {
-        if object.is_null() || self.body_kind.is_some() {
+        if object.is_null() || self.special_body_kind.is_some() {
             return Ok(object);
         }
         // A custom resource is converted by its webhook. Without a webhook, only its `apiVersion`
@@ -441,12 +440,12 @@ impl<'a> Request<'a> {
             object["apiVersion"] = to.api_version().into();
             return Ok(object);
         }
-        let object = version::from_value(from, object).map_err(ApiError::internal)?;
+        let object = from_value(from, object).map_err(ApiError::internal)?;
         let stored = caravel_registry::resource(from).encode_stored(&*object);
         let object = caravel_registry::resource(to)
             .decode_stored(&stored)
             .map_err(ApiError::internal)?;
-        Ok(version::to_value(to, &*object))
+        Ok(to_value(to, &*object))
     }
 
     pub(super) fn warn(&self, text: &str) {

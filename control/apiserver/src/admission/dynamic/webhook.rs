@@ -68,7 +68,7 @@ pub(super) async fn objects_if_matched(
         return Ok(None);
     }
     let Some(resource_type) =
-        request.matched(&hook.matcher, &NameAndLabels::of_json(request, objects))?
+        request.matched_version(&hook.matcher, &NameAndLabels::of_json(request, objects))?
     else {
         return Ok(None);
     };
@@ -241,7 +241,7 @@ fn apply_patch(
         ));
     }
     let applied = match version::apply_json_patch(&objects.new, patch) {
-        Ok(object) => request.defaulted(&objects.resource_type, object),
+        Ok(object) => request.defaulted(&objects.version, object),
         Err(PatchError::Malformed(why)) => {
             return Err(format!(
                 "received undecodable patch in webhook response: {}",

@@ -14,14 +14,14 @@ const NOT_LONG_RUNNING: Option<LongRunning> = None;
 
 struct Sent {
     body: Body,
-    client: Client,
+    connection: Connection,
     /// The outbox cancels this token to abort the response.
     stream: CancellationToken,
 }
 
 fn send(
     outbox: &Arc<Outbox>,
-    client: &Client,
+    connection: &Connection,
     size: usize,
     long_running: Option<LongRunning>,
 ) -> Sent {
@@ -30,11 +30,11 @@ fn send(
         response.extensions_mut().insert(long_running);
     }
     let stream = CancellationToken::new();
-    let response = outbox.send(response, client, stream.clone());
+    let response = outbox.send(response, connection, stream.clone());
     let response = response.unwrap_or_else(|error| respond::error(&error, Default::default()));
     Sent {
         body: response.into_body(),
-        client: client.clone(),
+        connection: connection.clone(),
         stream,
     }
 }
@@ -54,17 +54,17 @@ async fn read_piece(sent: &mut Sent) -> Bytes {
 #[tokio::test(start_paused = true)]
 async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let outbox = Outbox::new();
-    let client = Client::new(CancellationToken::new());
+    let connection = Connection::new(CancellationToken::new());
     // Only `stuck` may be aborted. `slow` keeps reading, `proxied` is exempt from the stall
     // timeout, and `idle` is never polled, so it has no data that waits for the client.
-    let mut stuck = send(&outbox, &client, MB, NOT_LONG_RUNNING);
-    let mut slow = send(&outbox, &client, MB, NOT_LONG_RUNNING);
-    let mut proxied = send(&outbox, &client, MB, Some(LongRunning::Proxied));
-    let idle = send(&outbox, &client, MB, Some(LongRunning::Watch));
+    let mut stuck = send(&outbox, &connection, MB, NOT_LONG_RUNNING);
+    let mut slow = send(&outbox, &connection, MB, NOT_LONG_RUNNING);
+    let mut proxied = send(&outbox, &connection, MB, Some(LongRunning::Proxied));
+    let idle = send(&outbox, &connection, MB, Some(LongRunning::Watch));
     let (stuck_piece, mut slow_piece) = (read_piece(&mut stuck).await, read_piece(&mut slow).await);
     // One piece keeps its whole 1 MiB buffer in memory, so both buffers count in full.
     assert_eq!(
-        (stuck_piece.len(), outbox.bytes.load(Relaxed)),
+        (stuck_piece.len(), outbox.unread_bytes.load(Relaxed)),
         (PIECE_BYTES, 2 * MB as u64)
     );
     let proxied_piece = read_piece(&mut proxied).await;
@@ -76,7 +76,7 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
         assert_eq!(outbox.sweep(NONE_SUPERSEDED), aborted);
         assert_eq!(stuck.stream.is_cancelled(), aborted > 0);
     }
-    assert!(stuck.client.close.is_cancelled());
+    assert!(stuck.connection.close.is_cancelled());
     assert!(!slow.stream.is_cancelled() && !idle.stream.is_cancelled());
     drop((
         stuck_piece,
@@ -87,15 +87,15 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
         idle,
         proxied,
     ));
-    assert_eq!(outbox.bytes.load(Relaxed), 0);
+    assert_eq!(outbox.unread_bytes.load(Relaxed), 0);
     assert_eq!(outbox.sweep(NONE_SUPERSEDED), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
-    let (outbox, client, seats) = (
+    let (outbox, connection, seats) = (
         Outbox::new(),
-        Client::new(CancellationToken::new()),
+        Connection::new(CancellationToken::new()),
         Arc::new(()),
     );
     // Each clone of `seats` stands for a seat of API Priority and Fairness.
@@ -103,7 +103,7 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
     let [mut slow, fast, mut unpolled] = [(); 3].map(|()| {
         let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
         response.extensions_mut().insert(Seat(seats.clone()));
-        let response = outbox.send(response, &client, CancellationToken::new());
+        let response = outbox.send(response, &connection, CancellationToken::new());
         response.unwrap().into_body()
     });
     let _unread = slow.frame().await;
@@ -127,7 +127,7 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
 #[tokio::test(start_paused = true)]
 async fn each_connection_and_the_total_are_limited() {
     let outbox = Outbox::new();
-    let greedy = Client::new(CancellationToken::new());
+    let greedy = Connection::new(CancellationToken::new());
     let mut sent = Vec::new();
     // A connection's next response is refused once it has more than 64 MiB unread. Three responses
     // are only 60 MiB, so a fourth is accepted and the fifth is refused.
@@ -198,10 +198,10 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
             response.extensions_mut().insert(holder.clone());
             response.extensions_mut().insert(footprint);
             response.extensions_mut().insert(long_running);
-            let client = Client::new(CancellationToken::new());
+            let connection = Connection::new(CancellationToken::new());
             let stream = CancellationToken::new();
             let mut body = outbox
-                .send(response, &client, stream.clone())
+                .send(response, &connection, stream.clone())
                 .unwrap()
                 .into_body();
             (stream, body.frame().await, body)
@@ -227,9 +227,10 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
 fn the_time_of_last_progress_is_set_before_data_counts_as_pending() {
     let mut outbox = Outbox::new();
     // Backdate the outbox's clock, so that every time that it records is greater than zero.
-    Arc::get_mut(&mut outbox).unwrap().begun -= 2 * STALL_TIMEOUT;
-    let client = Client::new(CancellationToken::new());
-    let _sent = Vec::from_iter((0..50_000).map(|_| send(&outbox, &client, 1, NOT_LONG_RUNNING)));
+    Arc::get_mut(&mut outbox).unwrap().created -= 2 * STALL_TIMEOUT;
+    let connection = Connection::new(CancellationToken::new());
+    let _sent =
+        Vec::from_iter((0..50_000).map(|_| send(&outbox, &connection, 1, NOT_LONG_RUNNING)));
     let listed = outbox
         .responses
         .iter()

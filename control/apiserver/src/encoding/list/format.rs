@@ -1,5 +1,11 @@
 //! Encodes a list response in JSON, YAML, protobuf or gRPC. The response is produced in parts: the
 //! bytes before the items, one or more batches of items, and the bytes after the items.
+//!
+//! ```text
+//! head    {"kind":"PodList","apiVersion":"v1","metadata":{},"items":[
+//! items   {"metadata":{"name":"a"}},{"metadata":{"name":"b"}}
+//! tail    ]}
+//! ```
 
 use std::borrow::Cow;
 
@@ -48,40 +54,42 @@ pub(super) struct Encoder {
     pub kind: String,
     pub metadata: Value,
     /// The list's JSON without its items and the closing brace.
-    pub head: String,
-    /// The name of the field that holds the items: `items`, or `rows` in a Table.
-    pub field: &'static str,
-    /// How each item is shown: whole, without `apiVersion` and `kind`, as metadata only, or as a
-    /// Table row.
+    pub json_before_items: String,
+    /// `items`, or `rows` in a Table.
+    pub items_field: &'static str,
+    /// The shape of an item in a JSON list: whole, without `apiVersion` and `kind` (`WithoutType`,
+    /// as for a built-in kind), metadata only, or a Table row.
     pub shape: ItemShape,
 }
 
 impl Encoder {
     /// Returns the bytes before and after the items. The list must have at least one item. `length`
     /// is the items' encoded length, if the format needs it.
-    pub(super) fn envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
-        let opening = || format!(r#"{},"{}":["#, self.head, self.field).into_bytes();
+    pub(super) fn head_and_tail(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+        let opening =
+            || format!(r#"{},"{}":["#, self.json_before_items, self.items_field).into_bytes();
         match self.format {
             Format::Json => Ok((opening(), b"]}\n".to_vec())),
             Format::Pretty => Ok((indent(&opening()), b"\n  ]\n}".to_vec())),
-            Format::Yaml => self.yaml_envelope(),
+            Format::Yaml => self.yaml_head_and_tail(),
             Format::Protobuf => {
-                let list = protobuf(&self.api_version, &self.kind)?;
+                let list = protobuf_encoder(&self.api_version, &self.kind)?;
                 let head = list.head(self.metadata.to_string().as_bytes(), length);
                 Ok((head.map_err(ApiError::internal)?, Vec::new()))
             }
-            Format::Grpc => self.grpc_envelope(length),
+            Format::Grpc => self.grpc_head_and_tail(length),
         }
     }
 
     /// The keys of a YAML response are sorted, so the list's other fields are split into those that
     /// sort before the items' field and those that sort after it.
-    fn yaml_envelope(&self) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+    fn yaml_head_and_tail(&self) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let members: Map<String, Value> =
-            serde_json::from_str(&format!("{}}}", self.head)).map_err(ApiError::internal)?;
+            serde_json::from_str(&format!("{}}}", self.json_before_items))
+                .map_err(ApiError::internal)?;
         let (before, after): (Map<_, _>, Map<_, _>) = members
             .into_iter()
-            .partition(|(name, _)| name.as_str() < self.field);
+            .partition(|(name, _)| name.as_str() < self.items_field);
         let text = |members: Map<String, Value>| {
             if members.is_empty() {
                 String::new()
@@ -90,12 +98,12 @@ impl Encoder {
             }
         };
         Ok((
-            format!("{}{}:\n", text(before), self.field).into(),
+            format!("{}{}:\n", text(before), self.items_field).into(),
             text(after).into(),
         ))
     }
 
-    fn grpc_envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+    fn grpc_head_and_tail(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let metadata = |name: &str| self.metadata[name].as_str().unwrap_or_default().to_owned();
         // The items come first. Protobuf allows fields in any order, so the message's other fields
         // are encoded as a message without objects, and appended to the items.
@@ -117,18 +125,19 @@ impl Encoder {
 
     /// Encodes a batch of items. `is_first` says whether the batch begins the list.
     pub(super) fn items(&self, items: &[Item], is_first: bool) -> Result<Vec<u8>, ApiError> {
-        // For protobuf and gRPC, the items keep their `apiVersion` and `kind`.
+        // Only JSON and YAML need `apiVersion` and `kind` stripped from an item. Protobuf and gRPC
+        // start from the whole object: protobuf omits those fields itself, and gRPC sends them.
         let shape = match &self.shape {
             ItemShape::WithoutType(_) if self.format.needs_length() => &ItemShape::Whole,
             shape => shape,
         };
-        let protobuf_list =
-            (self.format == Format::Protobuf).then(|| protobuf(&self.api_version, &self.kind));
+        let protobuf_list = (self.format == Format::Protobuf)
+            .then(|| protobuf_encoder(&self.api_version, &self.kind));
         let protobuf_list = protobuf_list.transpose()?;
         let mut out = Vec::with_capacity(self.cached_length(items).unwrap_or(0));
         for (index, item) in items.iter().enumerate() {
-            // A cached protobuf document only needs its envelope removed.
-            if let Some(document) = self.cacheable(item).and_then(Cacheable::protobuf) {
+            // The object's cached protobuf document contains the encoded item, so copy that part.
+            if let Some(document) = self.protobuf_cache(item).and_then(Cacheable::protobuf) {
                 let item = caravel_protobuf::List::item_of(&document);
                 out.extend_from_slice(item.map_err(ApiError::internal)?);
                 continue;
@@ -145,7 +154,7 @@ impl Encoder {
                 Format::Grpc => push_field(
                     &mut out,
                     1,
-                    &with_type(&json, &self.api_version, &self.kind),
+                    &ensure_type_meta(&json, &self.api_version, &self.kind),
                 ),
                 Format::Yaml => {
                     // Each item is written as a sequence of one, so that it begins with `- `.
@@ -166,9 +175,9 @@ impl Encoder {
         Ok(out)
     }
 
-    /// The item's cached serializations, if they can be used. That requires a protobuf list of full
-    /// objects of a built-in kind, which is the shape `WithoutType`.
-    fn cacheable<'a>(&self, item: &'a Item) -> Option<&'a Cacheable> {
+    /// The store's cache of the item's encodings, if this is a protobuf list of a built-in kind.
+    /// Such a list has the shape `WithoutType`, unless the client wants only metadata or a Table.
+    fn protobuf_cache<'a>(&self, item: &'a Item) -> Option<&'a Cacheable> {
         let applies =
             self.format == Format::Protobuf && matches!(self.shape, ItemShape::WithoutType(_));
         item.cacheable.as_ref().filter(|_| applies)
@@ -178,7 +187,7 @@ impl Encoder {
     pub(super) fn cached_length(&self, items: &[Item]) -> Option<usize> {
         let length = |item| {
             let document = self
-                .cacheable(item)?
+                .protobuf_cache(item)?
                 .without_encoding(Serialization::Protobuf)?;
             Some(caravel_protobuf::List::item_of(&document).ok()?.len())
         };
@@ -204,7 +213,7 @@ impl Encoder {
 }
 
 /// The protobuf encoder for a kind of list. It fails if that kind has no protobuf form.
-pub(super) fn protobuf<'a>(
+pub(super) fn protobuf_encoder<'a>(
     api_version: &'a str,
     list_kind: &'a str,
 ) -> Result<caravel_protobuf::List<'a>, ApiError> {
@@ -225,9 +234,13 @@ fn push_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Adds `apiVersion` and `kind` to an item that lacks them. Over gRPC every object has them, unlike the items of a built-in list
-/// over HTTP.
-pub(crate) fn with_type<'a>(item: &'a [u8], api_version: &str, list_kind: &str) -> Cow<'a, [u8]> {
+/// Adds `apiVersion` and `kind` to an item that lacks them, because over gRPC every object must
+/// have them. An item that already has a `kind` is returned unchanged.
+pub(crate) fn ensure_type_meta<'a>(
+    item: &'a [u8],
+    api_version: &str,
+    list_kind: &str,
+) -> Cow<'a, [u8]> {
     match (item.strip_prefix(b"{"), list_kind.strip_suffix("List")) {
         (Some(members), Some(kind))
             if members != b"}" && splice::find(item, &["kind"]).is_none() =>

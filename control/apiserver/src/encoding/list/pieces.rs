@@ -47,7 +47,7 @@ enum Piece {
 pub(super) fn whole(encoder: &Encoder, items: &[Item]) -> Result<Body, ApiError> {
     let is_first = true;
     let encoded = encoder.items(items, is_first)?;
-    let (head, tail) = encoder.envelope(encoded.len())?;
+    let (head, tail) = encoder.head_and_tail(encoded.len())?;
     Ok(body::full([head, encoded, tail].concat()))
 }
 
@@ -64,7 +64,7 @@ pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Resu
         // JSON and YAML have no length prefix, so nothing is encoded in advance.
         (batches(items).map(Piece::Items).collect(), 0)
     };
-    let (head, tail) = encoder.envelope(items_length)?;
+    let (head, tail) = encoder.head_and_tail(items_length)?;
     let body_length = head.len() + items_length + tail.len();
 
     let encoder = Arc::new(encoder);

@@ -3,7 +3,7 @@
 //! apiserver/pkg/endpoints/handlers/watch.go.
 
 use crate::connection::body::{Body, BoxError, empty};
-use crate::connection::outbox::{Client, Outbox};
+use crate::connection::outbox::{Connection, Outbox};
 use crate::connection::spawn;
 use crate::connection::streams::StreamSlot;
 use crate::outbound::kubelet::wants_upgrade;
@@ -163,19 +163,19 @@ fn spawn_sender(
     let upgrade = hyper::upgrade::on(&mut *request);
     // The slot counts towards the limit on open streams. Revoking it closes the WebSocket.
     let slot = request.extensions_mut().remove::<StreamSlot>();
-    // Cancelling `client.close` ends the sending. The slot's `holder` is the request's user.
-    let mut client = Client::new(CancellationToken::new());
+    // Cancelling `connection.close` ends the sending. The slot's `holder` is the request's user.
+    let mut connection = Connection::new(CancellationToken::new());
     if let Some(slot) = &slot {
-        client.close = slot.abort.clone();
+        connection.close = slot.abort.clone();
         response.extensions_mut().insert(slot.holder.clone());
     }
     // The body passes through the outbox, which limits the unread bytes of slow clients.
     let body = outbox
-        .send(response, &client, client.close.clone())?
+        .send(response, &connection, connection.close.clone())?
         .into_body();
     spawn::drive(async move {
         let _held_slot = slot;
-        let sending = client
+        let sending = connection
             .close
             .run_until_cancelled(send(body, upgrade, framing));
         if let Some(Err(error)) = sending.await {

@@ -1,9 +1,15 @@
 //! Tests of the datastore's quota: which writes it admits, and how it counts writes in flight.
 //!
 //! A namespace may hold at most a multiple of the space that is still free. The multiple depends on
-//! the write's *priority*. For the largest namespace it is 4 for `Ordinary`, 5 for `Small`, 9 for
-//! `Healing`, and 19 for `Status` and `System`. With a quota of 100, a lone namespace's `Ordinary`
-//! writes thus stop at 80, with 20 free. Smaller namespaces get a multiple of at least 20.
+//! the write's *priority*, and on whether the namespace is the largest one:
+//!
+//! ```text
+//!                      Ordinary  Small  Healing  Status  System
+//! largest namespace           4      5        9      19      19
+//! any other                  20     22       25      30      30
+//! ```
+//!
+//! With a quota of 100, a lone namespace's `Ordinary` writes thus stop at 80, with 20 free.
 
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
@@ -31,7 +37,7 @@ fn object(collection: &str, bytes: usize, is_terminating: bool) -> (Key, Encoded
     (key, Encoded::new(json.to_string()).unwrap())
 }
 
-fn write(collection: &str, bytes: usize) -> Txn {
+fn create_txn(collection: &str, bytes: usize) -> Txn {
     let (key, object) = object(collection, bytes, false);
     Txn::create(key, object)
 }
@@ -107,7 +113,7 @@ fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
         (205, 205, 200, &[Small, Healing, Status, System]),
         (250, 250, 200, &[]),
     ];
-    for (own, total, baseline, expected) in cases {
+    for (largest_size, total, baseline, expected) in cases {
         let limit = Limit {
             bytes: 100,
             baseline,
@@ -115,9 +121,9 @@ fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
         };
         let mut allowed = vec![Ordinary, Small, Healing, Status, System];
         // The writer is itself the largest namespace.
-        let largest = || own;
-        allowed.retain(|priority| limit.allows(*priority, own, total, largest));
-        assert_eq!(allowed, expected, "{own} {total} {baseline}");
+        let largest = || largest_size;
+        allowed.retain(|priority| limit.allows(*priority, largest_size, total, largest));
+        assert_eq!(allowed, expected, "{largest_size} {total} {baseline}");
     }
 }
 
@@ -155,22 +161,23 @@ fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller
                 random.random_range(0..LIMIT.bytes / 2),
             );
             assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
-            // Every namespace that is smaller than `protected_size` must still have room for
-            // ordinary writes.
+            if added == 0 {
+                continue;
+            }
+            // `ordinary_limit` is a lower bound of 20 x free, the size up to which a smaller
+            // namespace may make `Ordinary` writes. The write was admitted, so the writer holds at
+            // most 19 x free if it is the largest namespace, and else at most 30 x free. So
+            // 20 x free is at least the writer's size in the first case, and 20/30 of it otherwise.
             let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
-            let protected_size = if is_largest {
+            let ordinary_limit = if is_largest {
                 sizes[writer]
             } else {
                 sizes[writer] / 3 * 2
             };
-            if added == 0 {
-                continue;
-            }
-            for other in (0..sizes.len()).filter(|other| sizes[*other] < protected_size) {
-                // A smaller namespace may hold 20 times the free space, and that limit is now at
-                // least `protected_size`. Each byte that the namespace adds raises its size by 1,
-                // and lowers the limit by 20. So it can grow by 1/21 of the gap between the two.
-                let wanted = (protected_size - sizes[other]) / 21;
+            for other in (0..sizes.len()).filter(|other| sizes[*other] < ordinary_limit) {
+                // Each byte that `other` adds raises its size by 1, and lowers 20 x free by 20. So
+                // it must be able to grow by 1/21 of the gap between the two.
+                let wanted = (ordinary_limit - sizes[other]) / 21;
                 let room = grow(&mut sizes.clone(), other, Ordinary, wanted);
                 assert_eq!(room, wanted, "{seed}: {other} after {writer} in {sizes:?}");
             }
@@ -194,7 +201,7 @@ fn each_higher_priority_gives_a_smaller_namespace_more_room() {
 /// Writes in flight count against the quota, so concurrent writers cannot exceed it together.
 #[test]
 fn concurrent_writers_cannot_exceed_the_datastore_quota() {
-    let txn = write("core/secrets/a", MB);
+    let txn = create_txn("core/secrets/a", MB);
     // `expected` is the number of 1 MB writes that one server admits at the same time. A lone
     // namespace may fill just under 8 of the 10 MB. With three servers, each write in flight counts
     // three times, so the third write needs 2 x 3 + 1 MB, and a fourth would need 10 MB.
@@ -202,17 +209,17 @@ fn concurrent_writers_cannot_exceed_the_datastore_quota() {
         let quota = DatastoreQuota::default();
         quota.set(Limit { servers, ..LIMIT });
         let reserve = |txn| quota.reserve(txn, Author::Client, || Snapshot::detached([]));
-        let flood = || Vec::from_iter((0..20).filter_map(|_| reserve(&txn).ok()));
+        let reserve_20_writes = || Vec::from_iter((0..20).filter_map(|_| reserve(&txn).ok()));
         // These reservations are dropped at once, as if their writes had failed. That must release
         // their space.
-        assert_eq!(flood().len(), expected);
+        assert_eq!(reserve_20_writes().len(), expected);
         // These writes are committed, but this server has not applied them yet. Their space stays
         // reserved, so another large write is told to retry (429).
-        for reservation in flood() {
+        for reservation in reserve_20_writes() {
             reservation.keep_until(Revision(1));
         }
         assert_eq!(reserve(&txn).err().map(|error| error.code), Some(429));
-        let small = write("core/secrets/b", 1000);
+        let small = create_txn("core/secrets/b", 1000);
         assert!(reserve(&small).is_ok());
 
         // Once the writes are applied, their reservations are released, and the large write is

@@ -12,9 +12,10 @@ use caravel_store::{Change, Expect};
 use super::Write;
 use crate::admission::network::allocate;
 use crate::conversion;
+use crate::write::Written;
 use crate::write::retry::Outcome;
+use crate::write::stored::is_cacheable;
 use crate::write::transaction::{Commit, Transaction};
-use crate::write::{Written, stored};
 
 /// The results of webhook calls, so that another attempt with the same object does not repeat them.
 #[derive(Default)]
@@ -26,10 +27,11 @@ pub(super) struct WebhookResults {
     converted: Option<(Bytes, Encoded)>,
 }
 
-pub(super) enum Step {
+pub(super) enum CommitResult {
+    /// The attempt is over: the object was written, or a concurrent write has changed it.
     Done(Outcome),
-    /// A precondition on another object has failed, while the written object itself is unchanged.
-    /// The variant hands the object to write back to the caller, for another attempt.
+    /// Only another object has changed, such as a quota. The caller gets the new object back, so
+    /// that it can try again.
     DependencyChanged(Box<dyn Object>),
 }
 
@@ -40,14 +42,14 @@ impl Write<'_> {
         transaction: &mut Transaction<'_>,
         new: Box<dyn Object>,
         encoded: Option<Encoded>,
-        results: &mut WebhookResults,
-    ) -> Result<Step, ApiError> {
+        webhook_results: &mut WebhookResults,
+    ) -> Result<CommitResult, ApiError> {
         let (target, resource) = (&self.target, self.target.resource());
         let mut warnings = resource.warnings(&*new, self.old());
         warnings.extend_from_slice(&self.warnings);
         warnings.append(&mut transaction.admission.warnings);
-        let done = |json, revision, deleted| {
-            Ok(Step::Done(Outcome::Written(Written {
+        let respond = |json, revision, deleted| {
+            Ok(CommitResult::Done(Outcome::Written(Written {
                 json,
                 name: target.name.clone(),
                 revision,
@@ -60,30 +62,36 @@ impl Write<'_> {
             // An update that changes nothing returns the stored object, without a commit.
             (None, Some(old)) => {
                 let is_deleted = false;
-                return done(old.json.clone(), old.entry.revision, is_deleted);
+                return respond(old.json.clone(), old.entry.revision, is_deleted);
             }
-            (Some(encoded), _) if !self.is_create_with_version => encoded,
-            // Refuse a create with a resourceVersion. Kubernetes also does so only after admission.
+            // This is the normal case, for both a create and an update.
+            (Some(encoded), _) if !self.create_has_resource_version => encoded,
+            // A create always has `encoded`, so only a create with a resourceVersion gets here.
+            // Kubernetes also refuses that only after admission.
             _ => {
                 let why = "resourceVersion should not be set on objects to be created";
                 return Err(ApiError::new(500, "", why));
             }
         };
 
-        let change = self.change(transaction, &*new, &encoded, results).await?;
+        let change = self
+            .store_change(transaction, &*new, &encoded, webhook_results)
+            .await?;
         let is_deleted = matches!(change, Change::Delete { .. });
         // For some kinds, the store takes `new` for its cache of decoded objects, and a retry has
         // to decode the object again. For other kinds, `new` is kept for the retry.
-        let (for_cache, for_retry) = if stored::is_cacheable(target) && !is_deleted {
+        let (for_cache, for_retry) = if is_cacheable(target) && !is_deleted {
             (Some(new), None)
         } else {
             (None, Some(new))
         };
         match transaction.commit(change, for_cache).await? {
-            Commit::At(revision) => done(self.as_returned(encoded, revision), revision, is_deleted),
+            Commit::At(revision) => {
+                respond(self.response_json(encoded, revision), revision, is_deleted)
+            }
             // An update has lost against a concurrent write. The caller starts a new attempt.
             Commit::ObjectChanged(revision) if self.stored.is_some() => {
-                Ok(Step::Done(Outcome::ObjectChanged(revision)))
+                Ok(CommitResult::Done(Outcome::ObjectChanged(revision)))
             }
             // A create has found its name taken.
             Commit::ObjectChanged(_) => Err(ApiError::already_exists(
@@ -93,26 +101,27 @@ impl Write<'_> {
             Commit::DependencyChanged => {
                 let new = match for_retry {
                     Some(new) => new,
-                    None => self.decode(&encoded)?,
+                    None => self.decode_again(&encoded)?,
                 };
-                Ok(Step::DependencyChanged(new))
+                Ok(CommitResult::DependencyChanged(new))
             }
         }
     }
 
     /// The store change for this write. It is a put, except that an update that removes the last
     /// finalizer of a terminating object deletes it. Upstream: `ShouldDeleteDuringUpdate`.
-    async fn change(
+    async fn store_change(
         &self,
         transaction: &mut Transaction<'_>,
         new: &dyn Object,
         encoded: &Encoded,
-        results: &mut WebhookResults,
+        webhook_results: &mut WebhookResults,
     ) -> Result<Change, ApiError> {
         let key = self.target.key();
         let expect = match &self.stored {
             Some(old) => Expect::At(old.entry.revision),
-            // A real create replaces a built-in APIService, so its dry run must not fail on one.
+            // `ignores_existing` is set only for the dry run of a create whose name is taken by a
+            // built-in APIService. The real create would delete that object first, and succeed.
             None if self.writer.options.ignores_existing => Expect::Any,
             None => Expect::Absent,
         };
@@ -123,11 +132,12 @@ impl Write<'_> {
             allocate::release(&mut transaction.admission, old);
             return Ok(Change::Delete { key, expect });
         }
-        // The API server's own writes keep the stored version, so that they need no webhook.
+        // The API server's own writes leave a custom resource in the API version in which it is
+        // already stored, so that they need no conversion webhook.
         let needs_conversion =
-            conversion::has_webhook(&self.target.resource_type) && !self.keeps_stored_version();
+            conversion::has_webhook(&self.target.resource_type) && !self.keeps_stored_api_version();
         let object = if needs_conversion {
-            self.convert_for_storage(transaction, encoded, results)
+            self.convert_for_storage(transaction, encoded, webhook_results)
                 .await?
         } else {
             encoded.clone()
@@ -145,7 +155,7 @@ impl Write<'_> {
         let meta = new.meta();
         meta.deletion_timestamp.is_some()
             && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
-            && !self.target.resource().held(new)
+            && !self.target.resource().is_removal_blocked(new)
     }
 
     /// Converts a custom resource to its storage version. The conversion webhook is not called if
@@ -154,9 +164,9 @@ impl Write<'_> {
         &self,
         transaction: &mut Transaction<'_>,
         encoded: &Encoded,
-        results: &mut WebhookResults,
+        webhook_results: &mut WebhookResults,
     ) -> Result<Encoded, ApiError> {
-        if let Some((json, converted)) = &results.converted
+        if let Some((json, converted)) = &webhook_results.converted
             && *json == encoded.json
         {
             return Ok(converted.clone());
@@ -169,12 +179,12 @@ impl Write<'_> {
             encoded.clone(),
         );
         let converted = Box::pin(webhook_call).await?;
-        results.converted = Some((encoded.json.clone(), converted.clone()));
+        webhook_results.converted = Some((encoded.json.clone(), converted.clone()));
         Ok(converted)
     }
 
     /// The JSON for the response. It has `revision` as its resourceVersion, except in a dry run.
-    fn as_returned(&self, encoded: Encoded, revision: Revision) -> Bytes {
+    fn response_json(&self, encoded: Encoded, revision: Revision) -> Bytes {
         if self.writer.options.dry_run {
             encoded.json
         } else {
@@ -185,7 +195,7 @@ impl Write<'_> {
     /// Decodes the new object again after a conflict, because the original was moved into the
     /// transaction for the store's cache. Decoding in this rare case is cheaper than cloning the
     /// object in every write.
-    fn decode(&self, encoded: &Encoded) -> Result<Box<dyn Object>, ApiError> {
+    fn decode_again(&self, encoded: &Encoded) -> Result<Box<dyn Object>, ApiError> {
         let new = self.target.resource().decode_stored(&encoded.json);
         let mut new = new.map_err(ApiError::internal)?;
         let meta = new.meta_mut();

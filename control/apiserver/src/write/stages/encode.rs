@@ -47,7 +47,7 @@ impl Write<'_> {
     /// version. Every write by a client does that, even one that changes no field.
     fn changes_storage_version(&self, stored: &Stored) -> bool {
         let crd = self.target.resource_type.custom.as_ref();
-        !self.keeps_stored_version()
+        !self.keeps_stored_api_version()
             && crd.is_some_and(|crd| {
                 conversion::version_of(&stored.entry.json) != crd.storage_version()
             })
@@ -55,7 +55,7 @@ impl Write<'_> {
 
     /// Whether a custom resource stays in the version that it is stored in. It does when the API
     /// server itself makes the write, so that such writes do not depend on a conversion webhook.
-    pub(super) fn keeps_stored_version(&self) -> bool {
+    pub(super) fn keeps_stored_api_version(&self) -> bool {
         let resource_type = &self.target.resource_type;
         self.origin == Origin::Server
             && resource_type.custom.is_some()

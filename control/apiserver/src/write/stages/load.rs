@@ -87,7 +87,7 @@ impl<'a> Write<'a> {
             respelled: None,
             origin: Origin::Client,
             managed_fields: Bytes::new(),
-            is_create_with_version: false,
+            create_has_resource_version: false,
             warnings: Vec::new(),
             now: caravel_api::time::now(),
         })

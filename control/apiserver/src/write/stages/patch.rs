@@ -33,7 +33,7 @@ impl Write<'_> {
         let meta = new.meta_mut();
         if matches!(verb, Verb::Create) {
             // A create with a resourceVersion is refused, but only after admission.
-            self.is_create_with_version = non_empty(&meta.resource_version).is_some();
+            self.create_has_resource_version = non_empty(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
             // An update or a patch creates the object, under the name in the URL.
             ensure_name(meta, &self.target)?;

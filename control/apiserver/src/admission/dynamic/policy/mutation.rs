@@ -73,14 +73,13 @@ pub(in crate::admission::dynamic) async fn mutate(
                     *purpose,
                     expression,
                     &current.new,
-                    request.types(&current.resource_type),
+                    request.body_schema_in(&current.version),
                 )?;
-                request.defaulted(&current.resource_type, mutated)
+                request.defaulted(&current.version, mutated)
             };
             match cel::run(apply).await {
                 Ok(mutated) => {
-                    current =
-                        NewAndOld::new(current.resource_type.clone(), mutated, current.old.clone())
+                    current = NewAndOld::new(current.version.clone(), mutated, current.old.clone())
                 }
                 Err(why) => apply_failure_policy(why)?,
             }

@@ -1,6 +1,6 @@
 //! The gRPC calls that get and list objects. Each is run as the equivalent HTTP request.
 
-use crate::encoding::list::{GRPC, with_type};
+use crate::encoding::list::{GRPC, ensure_type_meta};
 use crate::request::context::AsListMessage;
 use crate::request::offload;
 use crate::transport::grpc::call::{Call, decode, read_body};
@@ -108,7 +108,9 @@ pub(super) async fn split(json: &[u8]) -> Result<ListObjectsResponse, Status> {
     let list: List<'_> = decode(json)?;
     let items = list.items.unwrap_or_default().into_iter();
     let objects = items
-        .map(|item| with_type(item.get().as_bytes(), &list.api_version, &list.kind).into_owned())
+        .map(|item| {
+            ensure_type_meta(item.get().as_bytes(), &list.api_version, &list.kind).into_owned()
+        })
         .collect();
     Ok(ListObjectsResponse {
         objects,
