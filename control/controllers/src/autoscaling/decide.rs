@@ -34,6 +34,23 @@ use super::status::{Draft, is_scaled_to_zero};
 use crate::query::outline::Outline;
 use crate::workload::pods::is_active;
 
+/// The inputs of one scaling decision.
+pub struct Observed {
+    pub hpa: Arc<HorizontalPodAutoscaler>,
+    pub scale: Result<Scale, String>,
+    /// The target's pods.
+    pub pods: Result<Vec<Outline<Pod>>, SelectorError>,
+    /// The reading of each metric in the spec. It is empty if the decision needs no metrics.
+    pub readings: Vec<Result<Reading, String>>,
+    /// The Services whose requests wake the target. If there are none, no request can wake it.
+    pub waking_services: Vec<String>,
+    /// Whether one of those Services has requests.
+    pub is_in_use: bool,
+    /// The number of active pods on unreachable nodes. It is counted only if the target may scale
+    /// to zero.
+    pub pods_on_unreachable_nodes: i32,
+}
+
 /// The scale of an autoscaler's target.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scale {
@@ -48,37 +65,28 @@ pub struct Scale {
     pub resource_version: Option<String>,
 }
 
-/// The inputs of one scaling decision.
-pub struct Observed {
-    pub hpa: Arc<HorizontalPodAutoscaler>,
-    pub scale: Result<Scale, String>,
-    /// The target's pods.
-    pub pods: Result<Vec<Outline<Pod>>, SelectorError>,
-    /// The reading of each metric in the spec. It is empty if the decision needs no metrics.
-    pub readings: Vec<Result<Reading, String>>,
-    /// The Services whose requests wake the target from zero replicas.
-    pub services: Vec<String>,
-    /// Whether one of those Services has requests.
-    pub is_in_use: bool,
-    /// The number of active pods on unreachable nodes. It is counted only if the target may scale
-    /// to zero.
-    pub pods_on_lost_nodes: i32,
-}
-
-/// An Event to emit for the autoscaler.
+/// The result of an evaluation. If `rescale` is set, the caller attempts the rescale, and then
+/// completes the decision with [`Decision::record_rescale`].
 #[derive(Clone, Debug, PartialEq)]
-pub struct HpaEvent {
-    pub warning: bool,
-    pub reason: &'static str,
-    pub message: String,
-}
-
-fn warning(reason: &'static str, message: impl Into<String>) -> HpaEvent {
-    HpaEvent {
-        warning: true,
-        reason,
-        message: message.into(),
-    }
+pub struct Decision {
+    pub rescale: Option<Rescale>,
+    pub events: Vec<HpaEvent>,
+    /// The annotation to store: the waking Services, and whether the target is asleep.
+    ///
+    /// - A target is asleep at zero replicas, and from the start of the drain.
+    /// - It is awake again after a scale-up, or if the scale-down to zero fails.
+    /// - If the scale cannot be read, the target keeps its stored state.
+    /// - If a user scaled the target to zero, the annotation is removed.
+    pub sleep: Sleep,
+    /// The names of the pods that have load according to any metric. A scale-down should delete
+    /// them last.
+    pub loaded: BTreeSet<String>,
+    /// Whether the target is at zero replicas, but its last pod is not deleted yet. That pod must
+    /// get no request, so the target stays asleep until the pod is gone.
+    has_leftover_pod: bool,
+    /// The status that is being built.
+    draft: Draft,
+    metrics: Vec<MetricStatus>,
 }
 
 /// A change of the target's size, and the reason for it.
@@ -89,65 +97,19 @@ pub struct Rescale {
     pub why: String,
 }
 
-/// The result of an evaluation. If `rescale` is set, the caller attempts the rescale, and then
-/// completes the decision with [`Decision::record_rescale`].
+/// An Event to emit for the autoscaler.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Decision {
-    pub rescale: Option<Rescale>,
-    pub notes: Vec<HpaEvent>,
-    /// The annotation to store: the target's Services, and whether the target is asleep.
-    pub sleep: Sleep,
-    /// The names of the pods that have load according to any metric. A scale-down should delete
-    /// them last.
-    pub loaded: BTreeSet<String>,
-    /// Whether the target is at zero replicas, but its last pod is not deleted yet. That pod must
-    /// get no request, so the target stays asleep until the pod is gone.
-    has_doomed_pod: bool,
-    /// The status that is being built.
-    draft: Draft,
-    metrics: Vec<MetricStatus>,
-}
-
-/// The result of the checks that come before any metric is read.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Precheck {
-    /// The size must be computed from the metrics.
-    Measure,
-    /// A user scaled the target to zero, which disables autoscaling.
-    Disabled,
-    /// The new size is known without reading any metric. The text is the reason.
-    Bound(i32, &'static str),
-}
-
-/// Runs the checks that need no metrics.
-pub fn precheck(seen: &Observed, scale: &Scale) -> Precheck {
-    let hpa = &seen.hpa;
-    let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
-    match scale.spec_replicas {
-        0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => Precheck::Disabled,
-        replicas if replicas > max => {
-            Precheck::Bound(max, "Current number of replicas above Spec.MaxReplicas")
-        }
-        replicas if replicas < min => {
-            Precheck::Bound(min, "Current number of replicas below Spec.MinReplicas")
-        }
-        // Like `minReplicas`, a wake-up needs no metrics and is subject to no scaling policy.
-        replicas if seen.is_in_use && (replicas == 0 || Sleep::of(hpa).is_asleep) => {
-            Precheck::Bound(replicas.max(1), "A request is waiting for a pod")
-        }
-        // There are requests, but no reachable pod can serve them.
-        replicas if seen.is_in_use && replicas == seen.pods_on_lost_nodes && replicas < max => {
-            Precheck::Bound(replicas + 1, "All pods are on unreachable nodes")
-        }
-        _ => Precheck::Measure,
-    }
+pub struct HpaEvent {
+    pub warning: bool,
+    pub reason: &'static str,
+    pub message: String,
 }
 
 /// Makes the decision, in these steps:
 ///
 /// 1. [`precheck`] handles the cases that need no metrics. Steps 2 and 3 are then skipped.
-/// 2. [`Decision::measure`] computes the size that the metrics propose.
-/// 3. [`Decision::limit`] applies the stabilization windows, policies and bounds to that size.
+/// 2. [`Decision::propose_size`] computes the size that the metrics propose.
+/// 3. [`Decision::limit_size`] applies the stabilization windows, policies and bounds to that size.
 /// 4. If requests can wake the target, a scale-down to zero is postponed until the drain is over.
 ///
 /// `memory` holds the autoscaler's recent recommendations and rescales. `at` is the monotonic time
@@ -161,10 +123,10 @@ pub fn decide(
 ) -> Decision {
     let mut decision = Decision {
         rescale: None,
-        notes: Vec::new(),
+        events: Vec::new(),
         sleep: Sleep::default(),
         loaded: BTreeSet::new(),
-        has_doomed_pod: false,
+        has_leftover_pod: false,
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
@@ -172,7 +134,7 @@ pub fn decide(
     // back if the target should still scale to zero.
     let drain_start = memory.draining.take();
     let was_asleep = Sleep::of(&seen.hpa).is_asleep;
-    let annotation = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
+    let annotation = |is_asleep| Sleep::new(seen.waking_services.clone(), is_asleep);
     decision.update_scaled_to_zero(seen);
     let scale = match &seen.scale {
         Ok(scale) => scale,
@@ -188,16 +150,16 @@ pub fn decide(
         .condition("AbleToScale", true, "SucceededGetScale", message);
     decision.sleep = annotation(scale.spec_replicas == 0);
     let mut pods = seen.pods.iter().flatten();
-    decision.has_doomed_pod = scale.spec_replicas == 0 && pods.any(|pod| is_active(pod));
+    decision.has_leftover_pod = scale.spec_replicas == 0 && pods.any(|pod| is_active(pod));
     // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
     // enforced: two autoscalers with different bounds would undo each other's changes forever.
-    // Measuring fails in that case, and reports the conflict.
+    // `propose_size` fails in that case, and reports the conflict.
     let prechecked = match &seen.pods {
         Err(error) if error.reason == AMBIGUOUS => Precheck::Measure,
         _ => precheck(seen, scale),
     };
     let (mut to, why) = match prechecked {
-        Precheck::Bound(to, why) => {
+        Precheck::KnownSize(to, why) => {
             if scale.spec_replicas == 0 {
                 // Record the new size as a recommendation. The scale-down stabilization window then
                 // keeps the woken target from being scaled back to zero at once.
@@ -213,20 +175,20 @@ pub fn decide(
                 .condition("ScalingActive", false, "ScalingDisabled", message);
             (0, String::new())
         }
-        Precheck::Measure => match decision.measure(seen, scale, tuning, now) {
+        Precheck::Measure => match decision.propose_size(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
                 // Pods on unreachable nodes serve nothing, so if there is any demand, the target
                 // needs at least one pod besides those.
                 let wanted = if wanted > 0 || seen.is_in_use {
-                    wanted.max(seen.pods_on_lost_nodes + 1)
+                    wanted.max(seen.pods_on_unreachable_nodes + 1)
                 } else {
                     0
                 };
-                decision.limit(&seen.hpa, scale, (wanted, metric), memory, tuning, at)
+                decision.limit_size(&seen.hpa, scale, (wanted, metric), memory, tuning, at)
             }
             Err(error) => {
                 decision
-                    .notes
+                    .events
                     .push(warning("FailedComputeMetricsReplicas", error));
                 let metrics = std::mem::take(&mut decision.metrics);
                 decision
@@ -236,7 +198,7 @@ pub fn decide(
             }
         },
     };
-    if to == 0 && scale.spec_replicas > 0 && !seen.services.is_empty() {
+    if to == 0 && scale.spec_replicas > 0 && !seen.waking_services.is_empty() {
         // Step 4. The drain counts only the time in which the proxies hold requests. So it starts
         // over until the stored annotation says that the target is asleep.
         let since = match drain_start {
@@ -263,6 +225,43 @@ pub fn decide(
     decision
 }
 
+/// The result of the checks that come before any metric is read.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Precheck {
+    /// The size must be computed from the metrics.
+    Measure,
+    /// A user scaled the target to zero, which disables autoscaling.
+    Disabled,
+    /// The new size is known without reading any metric. The text is the reason.
+    KnownSize(i32, &'static str),
+}
+
+/// Runs the checks that need no metrics.
+pub fn precheck(seen: &Observed, scale: &Scale) -> Precheck {
+    let hpa = &seen.hpa;
+    let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
+    match scale.spec_replicas {
+        0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => Precheck::Disabled,
+        replicas if replicas > max => {
+            Precheck::KnownSize(max, "Current number of replicas above Spec.MaxReplicas")
+        }
+        replicas if replicas < min => {
+            Precheck::KnownSize(min, "Current number of replicas below Spec.MinReplicas")
+        }
+        // Like `minReplicas`, a wake-up needs no metrics and is subject to no scaling policy.
+        replicas if seen.is_in_use && (replicas == 0 || Sleep::of(hpa).is_asleep) => {
+            Precheck::KnownSize(replicas.max(1), "A request is waiting for a pod")
+        }
+        // There are requests, but no reachable pod can serve them.
+        replicas
+            if seen.is_in_use && replicas == seen.pods_on_unreachable_nodes && replicas < max =>
+        {
+            Precheck::KnownSize(replicas + 1, "All pods are on unreachable nodes")
+        }
+        _ => Precheck::Measure,
+    }
+}
+
 impl Decision {
     /// The status to write. With a rescale, it is incomplete until the result has been recorded.
     pub fn status(&self) -> &HorizontalPodAutoscalerStatus {
@@ -283,11 +282,11 @@ impl Decision {
                     .condition("AbleToScale", true, "SucceededRescale", &done);
                 self.draft.scaled_to_zero(to == 0);
                 // A target that was scaled up is awake, unless an old pod has yet to be deleted.
-                if to != 0 && !self.has_doomed_pod {
+                if to != 0 && !self.has_leftover_pod {
                     self.sleep.is_asleep = false;
                 }
                 self.draft.set_observed(from, Some(to), metrics);
-                self.notes.push(HpaEvent {
+                self.events.push(HpaEvent {
                     warning: false,
                     reason: "SuccessfulRescale",
                     message: format!("New size: {to}; reason: {why}"),
@@ -304,7 +303,7 @@ impl Decision {
                 }
                 self.draft.set_observed(from, None, metrics);
                 let message = format!("New size: {to}; reason: {why}; error: {error}");
-                self.notes.push(warning("FailedRescale", message));
+                self.events.push(warning("FailedRescale", message));
             }
         }
     }
@@ -324,12 +323,12 @@ impl Decision {
             format!("the HPA controller was unable to get the target's current scale: {error}");
         self.draft
             .condition("AbleToScale", false, "FailedGetScale", &message);
-        self.notes.push(warning("FailedGetScale", error));
+        self.events.push(warning("FailedGetScale", error));
     }
 
     /// Returns the largest size that any metric proposes, and that metric's name. It also records
     /// the metrics' statuses, and the conditions and Events that result.
-    fn measure(
+    fn propose_size(
         &mut self,
         seen: &Observed,
         scale: &Scale,
@@ -341,7 +340,7 @@ impl Decision {
             Err(error) => {
                 self.draft
                     .condition("ScalingActive", false, error.reason, &error.condition);
-                self.notes.push(warning(error.event, &error.message));
+                self.events.push(warning(error.event, &error.message));
                 return Err(error.message.clone());
             }
         };
@@ -357,18 +356,19 @@ impl Decision {
         let unread = Err("the metric was not read".to_owned());
         let mut largest: Option<(i32, String)> = None;
         let mut failed = Vec::new();
-        // `needs_pod` prevents scaling to zero.
-        let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
+        // If this is still false after all metrics, the workload is idle and is scaled to zero.
+        let mut must_keep_a_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
             let reading = seen.readings.get(index).unwrap_or(&unread);
             match measure(spec, reading, &calculator) {
                 Ok(proposal) => {
                     self.metrics.push(proposal.status);
                     self.loaded.extend(proposal.loaded);
-                    let replicas_when_idle = i32::from(measures_idle_pods(spec, seen));
+                    // CPU and memory propose 1 even for an idle workload, which is not demand.
+                    let replicas_when_idle = i32::from(proposes_one_pod_when_idle(spec, seen));
                     // `ratio` is the metric's value divided by its target value.
                     if proposal.ratio >= 1.0 || proposal.replicas > replicas_when_idle {
-                        needs_pod = true;
+                        must_keep_a_pod = true;
                     }
                     // The first of equal proposals wins, except that any proposal replaces one of
                     // zero.
@@ -382,7 +382,7 @@ impl Decision {
                 }
                 Err(why) => {
                     self.metrics.push(MetricStatus::default());
-                    self.notes.push(warning(why.reason, &why.message));
+                    self.events.push(warning(why.reason, &why.message));
                     failed.push(why);
                 }
             }
@@ -397,7 +397,7 @@ impl Decision {
                 );
                 self.draft
                     .condition("ScalingActive", true, "ValidMetricFound", &message);
-                let may_scale_to_zero = !needs_pod && failed.is_empty();
+                let may_scale_to_zero = !must_keep_a_pod && failed.is_empty();
                 Ok((if may_scale_to_zero { 0 } else { replicas }, name))
             }
             (None, Some(why)) => {
@@ -419,7 +419,7 @@ impl Decision {
 
     /// Applies the stabilization windows, policies and bounds to the size that the metrics propose.
     /// Returns the resulting size, and the reason for the rescale.
-    fn limit(
+    fn limit_size(
         &mut self,
         hpa: &HorizontalPodAutoscaler,
         scale: &Scale,
@@ -448,28 +448,28 @@ impl Decision {
             at,
             window,
         );
-        let (reason, message) = limited.able;
+        let (reason, message) = limited.able_to_scale;
         self.draft.condition("AbleToScale", true, reason, message);
-        let (is_limited, reason, message) = limited.limited;
+        let (is_limited, reason, message) = limited.scaling_limited;
         self.draft
             .condition("ScalingLimited", is_limited, reason, message);
         (limited.replicas, why)
     }
 }
 
-/// Whether this metric proposes one pod even for an idle workload. Such a proposal must not prevent
-/// scaling to zero.
+/// Whether this metric's proposal of one pod may come from an idle workload:
 ///
-/// An idle pod still uses memory and a little CPU. But if no request can wake the target, CPU usage
-/// is the only sign of work, so it is not treated as idle usage.
-fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
+/// - Memory: always, because an idle pod still uses memory.
+/// - CPU: only if a request can wake the target. Otherwise CPU usage is the only sign of work.
+/// - Any metric that is not a pod's resource, such as a queue's length: never.
+fn proposes_one_pod_when_idle(spec: &MetricSpec, seen: &Observed) -> bool {
     let of_pod = spec.resource.as_ref().map(|resource| &resource.name);
     let of_container = spec
         .container_resource
         .as_ref()
         .map(|resource| &resource.name);
     let name = of_pod.or(of_container);
-    name.is_some_and(|name| name == "memory" || !seen.services.is_empty())
+    name.is_some_and(|name| name == "memory" || !seen.waking_services.is_empty())
 }
 
 /// Returns the tolerances from the autoscaler's `spec.behavior`, or the cluster's default.
@@ -483,6 +483,14 @@ fn tolerance(hpa: &HorizontalPodAutoscaler, tuning: &Tuning) -> Tolerance {
     Tolerance {
         down: tolerance_of(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
         up: tolerance_of(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
+    }
+}
+
+fn warning(reason: &'static str, message: impl Into<String>) -> HpaEvent {
+    HpaEvent {
+        warning: true,
+        reason,
+        message: message.into(),
     }
 }
 

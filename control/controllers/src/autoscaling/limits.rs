@@ -24,9 +24,9 @@ use super::memory::{Memory, Moment};
 pub struct Limited {
     pub replicas: i32,
     /// The reason and message of the condition `AbleToScale`.
-    pub able: (&'static str, &'static str),
+    pub able_to_scale: (&'static str, &'static str),
     /// The status, reason and message of the condition `ScalingLimited`.
-    pub limited: (bool, &'static str, &'static str),
+    pub scaling_limited: (bool, &'static str, &'static str),
 }
 
 pub struct Bounds {
@@ -100,7 +100,7 @@ pub fn limit(
         }
     };
     memory.recommend(at, wanted);
-    let able = if stabilized == wanted {
+    let able_to_scale = if stabilized == wanted {
         READY
     } else if behavior.is_some() && wanted >= current {
         SCALE_UP_STABILIZED
@@ -137,8 +137,8 @@ pub fn limit(
     };
     Limited {
         replicas,
-        able,
-        limited: (replicas != stabilized, reason, message),
+        able_to_scale,
+        scaling_limited: (replicas != stabilized, reason, message),
     }
 }
 

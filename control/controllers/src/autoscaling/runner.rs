@@ -435,8 +435,8 @@ async fn report(
             tracing::debug!(%error, "an event was dropped: the recorder is behind");
         }
     };
-    for note in &decision.notes {
-        emit(note.warning, note.reason, &note.message);
+    for event in &decision.events {
+        emit(event.warning, event.reason, &event.message);
     }
     if let Err(error) = write_status(shared, hpa, decision, history).await
         && !error.is_not_found()

@@ -76,11 +76,11 @@ pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     // A Gateway or route can own the host in two ways. Each way yields a revision and the owning
     // namespaces, and the lower revision wins. The first way is to have named the host before any
     // other Gateway, route or Ingress.
-    let first_to_name = gateway::claims::first(cluster, host)
+    let first_to_name = gateway::claims::earliest_claim(cluster, host)
         .filter(|(revision, _)| ingress_rank.is_none_or(|rank| Rank::Revision(*revision) < rank));
     // The second way is to receive the host's requests on the nodes' ports 80 and 443, which
     // Gateways can share with the Ingresses. A wildcard hostname is enough for that.
-    let serving = gateway::claims::on_shared_ports(cluster, &routes.0, host);
+    let serving = gateway::claims::serving_claim_on_shared_ports(cluster, &routes.0, host);
     let earliest = [first_to_name, serving].into_iter().flatten().min();
     earliest.map(|(_, owners)| owners).unwrap_or_default()
 }

@@ -1,9 +1,17 @@
 //! Maintains the built-in IngressClass, and the addresses in the status of that class's Ingresses.
-//! Another IngressClass that names the built-in controller is an *alias*, and its Ingresses are
-//! served too.
 //!
-//! The API server annotates an Ingress on every write, for example with the alias that it uses.
-//! When those annotations are outdated, this controller writes the status just to refresh them.
+//! Another IngressClass that names the built-in controller is an *alias*, and its Ingresses are
+//! served too. `is_built_in` is true only of the built-in class, and `has_our_controller` also of
+//! an alias.
+//!
+//! On every write of an Ingress, the API server *records* three things in its annotations. When
+//! one of them is outdated, this controller writes the status just to refresh it.
+//!
+//! - The alias that the Ingress uses. So `is_recorded_as_ours` says whether its class was served at
+//!   the last write, while `is_served` says whether the class is served now.
+//! - The revision that added each host. A new host has only a placeholder until the next write.
+//! - How much of the Ingress fits into its namespace's two *budgets* for memory in the proxies: one
+//!   for rules, and one for *extras*, which are snippets and the hosts in `server-alias`.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,8 +20,11 @@ use std::sync::Arc;
 
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, Selector};
+use caravel_ingress_rules::budget::limit as computed_rule_limit;
+use caravel_ingress_rules::claims::has_new as has_placeholder_revision;
+use caravel_ingress_rules::served::limit as recorded_rule_limit;
 use caravel_ingress_rules::{
-    CLASS, NODE_SELECTOR, budget, claims, extras, gateways, is_built_in, is_recorded_as_ours,
+    CLASS, NODE_SELECTOR, budget, extras, gateways, is_built_in, is_recorded_as_ours,
     node_selector, served,
 };
 use caravel_ingress_rules::{SERVE_TRAEFIK, TRAEFIK, is_served};
@@ -57,26 +68,234 @@ const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// another class is the default or belongs to another controller.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
-/// The only key of an index that merely lists the Ingresses that meet a condition.
+/// The work queue key of the built-in class. All other keys are those of Ingresses.
+fn class_key() -> ObjectName {
+    ObjectName::cluster(CLASS)
+}
+
+fn reconcile(
+    cluster: &Cluster,
+    key: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let is_enabled = context.settings.ingress;
+    if key.namespace.is_empty() {
+        reconcile_class(cluster, is_enabled, &context.settings.ingress_nodes)
+    } else if is_enabled {
+        reconcile_ingress(cluster, key)
+    } else {
+        Ok(Plan::nothing())
+    }
+}
+
+fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
+    let Some(proxy_nodes) = proxy_node_selector(cluster) else {
+        return Ok(Plan::nothing());
+    };
+    let Some(ingress) = cluster.get::<Ingress>(key)? else {
+        return Ok(Plan::nothing());
+    };
+    let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
+    let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
+    // The two differ if an alias has been created or deleted since the Ingress's last write.
+    let was_class_served = is_recorded_as_ours(&ingress);
+    let mut plan = Plan::nothing();
+    if is_class_served {
+        let addresses = current_addresses(cluster, &proxy_nodes);
+        if has_outdated_budget_annotations(cluster, key, &ingress)
+            || has_placeholder_revision(&ingress)
+            || !was_class_served
+            || status_addresses(&ingress) != addresses
+        {
+            plan.push(write_addresses(&ingress, &addresses));
+        }
+    } else if was_class_served {
+        plan.push(write_addresses(&ingress, &[]));
+    }
+    Ok(plan)
+}
+
+/// The annotations say how much of the Ingress fits into the budgets. They are outdated if budget
+/// has become free since, or if concurrent writes were each granted the same free part.
+fn has_outdated_budget_annotations(cluster: &Cluster, key: &ObjectName, ingress: &Ingress) -> bool {
+    let routes = cluster.view::<IngressRoutes>();
+    // Compute the limit as for a write that changes nothing: the new Ingress is also the old one.
+    let rules_that_fit = computed_rule_limit(ingress, Some(ingress), routes.0.cost_of_others(key));
+    let has_too_many_extras = extras::exceed_budget(ingress, routes.0.extras_of_others(key));
+    rules_that_fit != recorded_rule_limit(ingress)
+        || has_too_many_extras != served::extras_are_disabled(ingress)
+}
+
+/// The addresses for an Ingress's status: those of the class's LoadBalancer Service if it has any,
+/// and otherwise those of the selected nodes.
+fn current_addresses(cluster: &Cluster, proxy_nodes: &Selector) -> Vec<IngressLoadBalancerIngress> {
+    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
+    let selected = || {
+        nodes
+            .values()
+            .filter(|node| proxy_nodes.matches(&node.labels))
+    };
+    let load_balancer_ips = ingress_address::assigned(cluster);
+    let ips: BTreeSet<_> = if load_balancer_ips.is_empty() {
+        ingress_nodes::listed(selected)
+    } else {
+        load_balancer_ips.iter().collect()
+    };
+    let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
+        ip: Some(ip.to_string()),
+        ..IngressLoadBalancerIngress::default()
+    };
+    ips.into_iter().map(entry).collect()
+}
+
+fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
+    let status = ingress.status.as_ref();
+    let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
+    addresses.unwrap_or_default()
+}
+
+fn write_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Action {
+    let mut ingress = ingress.clone();
+    ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
+        ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
+    });
+    Action::update_status(&ingress)
+}
+
+/// Creates the built-in class and maintains its annotations, or deletes the class if the Ingress
+/// controller is disabled. `proxy_nodes` selects the nodes that run the proxy.
+fn reconcile_class(
+    cluster: &Cluster,
+    is_enabled: bool,
+    proxy_nodes: &Selector,
+) -> Result<Plan, Undecodable> {
+    let stored = cluster.get::<IngressClass>(&class_key())?;
+    let enabled_class = if is_enabled { stored.as_deref() } else { None };
+    let service_actions = reconcile_service(cluster, enabled_class, proxy_nodes)?;
+    let mut plan = Plan::nothing();
+    match stored.as_deref() {
+        None if is_enabled => {
+            let wanted = with_current_annotations(cluster, &new_class(), proxy_nodes);
+            plan.push(Action::create(&wanted));
+        }
+        Some(class) if is_built_in(class) && is_enabled => {
+            let wanted = with_current_annotations(cluster, class, proxy_nodes);
+            if wanted != *class {
+                plan.push(Action::update(&wanted));
+            }
+        }
+        Some(class) if is_built_in(class) => {
+            clear_all_addresses(cluster, &mut plan);
+            plan.push(Action::delete(class));
+        }
+        // The class is disabled and already deleted, or another controller's class has its name.
+        _ => {}
+    }
+    plan.actions.extend(service_actions);
+    Ok(plan)
+}
+
+fn new_class() -> IngressClass {
+    let mut class = IngressClass::default();
+    class.metadata.name = Some(CLASS.to_owned());
+    // Only a new class gets `SERVE_TRAEFIK`. An upgraded cluster keeps its old class, and so does
+    // not suddenly serve the Ingresses of the class `traefik`.
+    let annotations = [AUTOMATIC, SERVE_TRAEFIK].map(|key| (key.to_owned(), "true".to_owned()));
+    class.metadata.annotations = Some(annotations.into());
+    class.spec = Some(IngressClassSpec {
+        controller: Some(caravel_ingress_rules::CONTROLLER.to_owned()),
+        parameters: None,
+    });
+    class
+}
+
+/// Returns `class` with annotations that say whether it is the default class, which nodes run the
+/// proxy, and whether any Gateway is served.
+fn with_current_annotations(
+    cluster: &Cluster,
+    class: &IngressClass,
+    proxy_nodes: &Selector,
+) -> IngressClass {
+    let mut wanted = class.clone();
+    if annotation(&class.metadata, AUTOMATIC) == Some("true") {
+        // Aliases do not keep the class from being the default, unless one is the default itself.
+        let has_no_rival = cluster.list_small_kind::<IngressClass>(None).all(|other| {
+            let is_default = annotation(&other.metadata, IS_DEFAULT) == Some("true");
+            is_built_in(&other) || (has_our_controller(&other) && !is_default)
+        });
+        set_or_remove_annotation(&mut wanted, IS_DEFAULT, Some(has_no_rival.to_string()));
+    }
+    let selector_text = (!proxy_nodes.is_empty()).then(|| proxy_nodes.to_string());
+    set_or_remove_annotation(&mut wanted, NODE_SELECTOR, selector_text);
+    let configs = cluster.view::<PublishedConfigs>();
+    let has_gateways = configs.gateways().next().is_some();
+    let in_use = has_gateways.then(|| "true".to_owned());
+    set_or_remove_annotation(&mut wanted, gateways::IN_USE, in_use);
+    wanted
+}
+
+fn set_or_remove_annotation(class: &mut IngressClass, key: &str, value: Option<String>) {
+    if let Some(value) = value {
+        let annotations = class.metadata.annotations.get_or_insert_default();
+        annotations.insert(key.to_owned(), value);
+    } else if let Some(annotations) = &mut class.metadata.annotations {
+        annotations.remove(key);
+    }
+}
+
+/// Clears the addresses before the class is deleted. No Ingress is reconciled after that, so this
+/// also writes those that still have a placeholder revision.
+fn clear_all_addresses(cluster: &Cluster, plan: &mut Plan) {
+    for ingress in our_ingresses(cluster).filter_map(|entry| entry.decode::<Ingress>().ok()) {
+        if !status_addresses(&ingress).is_empty() || has_placeholder_revision(&ingress) {
+            plan.push(write_addresses(&ingress, &[]));
+        }
+    }
+}
+
+/// Reconciles the LoadBalancer Service that `class` may request, whose endpoints are the proxies.
+fn reconcile_service(
+    cluster: &Cluster,
+    class: Option<&IngressClass>,
+    proxy_nodes: &Selector,
+) -> Result<Vec<Action>, Undecodable> {
+    let requested = class
+        .map(Settings::of)
+        .and_then(|(settings, _warnings)| settings.address);
+    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
+    let mut endpoints = Vec::new();
+    if requested.is_some() {
+        let selected = nodes
+            .iter()
+            .filter(|(_, proxy)| proxy_nodes.matches(&proxy.labels));
+        for (node, proxy) in selected.take(MAX_NODES) {
+            endpoints.push((node.name.as_str(), proxy.internal.as_slice()));
+        }
+    }
+    ingress_address::reconcile(cluster, requested.as_deref(), endpoints)
+}
+
+/// The selector of the nodes that serve Ingresses, or `None` without the built-in class.
+pub(super) fn proxy_node_selector(cluster: &Cluster) -> Option<Selector> {
+    let class = cluster.get::<IngressClass>(&class_key()).ok().flatten()?;
+    is_built_in(&class).then(|| node_selector(&class))
+}
+
+/// An index that only lists the Ingresses that meet a condition has them all under this key.
 const MARKED: &str = "";
 
 fn mark_if(is_marked: bool) -> Vec<String> {
     Vec::from_iter(is_marked.then(|| MARKED.to_owned()))
 }
 
-/// The work queue key of the built-in class. All other keys are those of Ingresses.
-fn class_key() -> ObjectName {
-    ObjectName::cluster(CLASS)
+/// The Ingresses that have the built-in class or are annotated with an alias, in key order.
+pub(super) fn our_ingresses(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
+    static OURS: Index<Ingress> = Index::new(|ingress| mark_if(is_recorded_as_ours(ingress)));
+    cluster.lookup(&OURS, None, MARKED)
 }
 
 fn class_key_if(is_affected: bool) -> Vec<ObjectName> {
     Vec::from_iter(is_affected.then(class_key))
-}
-
-/// The Ingresses that have the built-in class or are annotated with an alias, in key order.
-pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
-    static BUILT_IN: Index<Ingress> = Index::new(|ingress| mark_if(is_recorded_as_ours(ingress)));
-    cluster.lookup(&BUILT_IN, None, MARKED)
 }
 
 /// The namespace `default` always exists, so it triggers the first reconcile.
@@ -133,7 +352,7 @@ fn of_endpoint_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// enqueues the namespace's Ingresses that did not fit into the budget.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     static OVER_BUDGET: Index<Ingress> = Index::new(|ingress| {
-        mark_if(served::limit(ingress).is_some() || served::extras_are_disabled(ingress))
+        mark_if(recorded_rule_limit(ingress).is_some() || served::extras_are_disabled(ingress))
     });
     let mut keys = vec![changed.name()];
     let namespace = &changed.meta().namespace;
@@ -147,8 +366,7 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// Each namespace has two budgets for the memory that its Ingresses take in the nodes' proxies: one
-/// for rules, and one for *extras*, which are snippets and the hosts in `server-alias`.
+/// Whether the change has lowered the cost of the Ingress's rules or of its extras.
 fn frees_budget(changed: &Changed<'_>) -> bool {
     let [old, new] = before_and_after::<Ingress>(changed);
     let (old, new) = (old.as_deref(), new.as_deref());
@@ -168,12 +386,13 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selected = nodes
         .iter()
         .filter(|(_, node)| proxy_nodes.matches(&node.labels));
-    // A status lists only the first `MAX_NODES` nodes by name, so a later node is ignored. That
-    // shortcut is unsafe if one of the first nodes may be left out for being behind NAT.
-    let last_listed = selected
+    // A status lists only the first `MAX_NODES` nodes by name, so a change of a later node has no
+    // effect. `last_listed_node` is `None`, and every change counts, if there are fewer nodes or if
+    // one of them may be left out of the status for being behind NAT.
+    let last_listed_node = selected
         .take_while(|(_, node)| !node.may_be_behind_nat)
         .nth(MAX_NODES - 1);
-    if last_listed.is_some_and(|(last, _)| last.name < changed.meta().name) {
+    if last_listed_node.is_some_and(|(last, _)| last.name < changed.meta().name) {
         return Vec::new();
     }
     [vec![class_key()], with_outdated_addresses(changed.cluster)].concat()
@@ -208,210 +427,6 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
         (&address.ip, &address.hostname, address.ports.is_some()).hash(&mut hasher);
     }
     format!("{:016x}", hasher.finish())
-}
-
-/// The selector of the nodes that serve Ingresses, or `None` without the built-in class.
-pub(super) fn proxy_node_selector(cluster: &Cluster) -> Option<Selector> {
-    let class = cluster.get::<IngressClass>(&class_key()).ok().flatten()?;
-    is_built_in(&class).then(|| node_selector(&class))
-}
-
-fn reconcile(
-    cluster: &Cluster,
-    key: &ObjectName,
-    context: &ReconcileContext<'_>,
-) -> Result<Plan, Undecodable> {
-    let is_enabled = context.settings.ingress;
-    if key.namespace.is_empty() {
-        reconcile_class(cluster, is_enabled, &context.settings.ingress_nodes)
-    } else if is_enabled {
-        reconcile_ingress(cluster, key)
-    } else {
-        Ok(Plan::nothing())
-    }
-}
-
-fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
-    let Some(proxy_nodes) = proxy_node_selector(cluster) else {
-        return Ok(Plan::nothing());
-    };
-    let Some(ingress) = cluster.get::<Ingress>(key)? else {
-        return Ok(Plan::nothing());
-    };
-    let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
-    let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
-    // This says whether the class was served at the Ingress's last write. It differs from
-    // `is_class_served` if an alias has been created or deleted since.
-    let is_recorded_as_ours = is_recorded_as_ours(&ingress);
-    let mut plan = Plan::nothing();
-    if is_class_served {
-        let addresses = current_addresses(cluster, &proxy_nodes);
-        if has_outdated_budget_annotations(cluster, key, &ingress)
-            // An annotation records the revision that added each host. A new host has only a
-            // placeholder there, which the next write replaces.
-            || claims::has_new(&ingress)
-            || !is_recorded_as_ours
-            || status_addresses(&ingress) != addresses
-        {
-            plan.push(write_addresses(&ingress, &addresses));
-        }
-    } else if is_recorded_as_ours {
-        plan.push(write_addresses(&ingress, &[]));
-    }
-    Ok(plan)
-}
-
-/// The annotations say how much of the Ingress fits into the budgets. They are outdated if budget
-/// has become free since, or if concurrent writes were each granted the same free part.
-fn has_outdated_budget_annotations(cluster: &Cluster, key: &ObjectName, ingress: &Ingress) -> bool {
-    let routes = cluster.view::<IngressRoutes>();
-    let rules_that_fit = budget::limit(ingress, Some(ingress), routes.0.cost_of_others(key));
-    let has_too_many_extras = extras::exceed_budget(ingress, routes.0.extras_of_others(key));
-    rules_that_fit != served::limit(ingress)
-        || has_too_many_extras != served::extras_are_disabled(ingress)
-}
-
-/// Creates the built-in class and maintains its annotations, or deletes the class if the Ingress
-/// controller is disabled. `proxy_nodes` selects the nodes that run the proxy.
-fn reconcile_class(
-    cluster: &Cluster,
-    is_enabled: bool,
-    proxy_nodes: &Selector,
-) -> Result<Plan, Undecodable> {
-    let stored = cluster.get::<IngressClass>(&class_key())?;
-    let enabled_class = if is_enabled { stored.as_deref() } else { None };
-    let service_actions = reconcile_service(cluster, enabled_class, proxy_nodes)?;
-    let mut plan = Plan::nothing();
-    match stored.as_deref() {
-        None if is_enabled => {
-            let wanted = annotated(cluster, &new_class(), proxy_nodes);
-            plan.push(Action::create(&wanted));
-        }
-        Some(class) if is_built_in(class) && is_enabled => {
-            let wanted = annotated(cluster, class, proxy_nodes);
-            if wanted != *class {
-                plan.push(Action::update(&wanted));
-            }
-        }
-        Some(class) if is_built_in(class) => {
-            clear_all_addresses(cluster, &mut plan);
-            plan.push(Action::delete(class));
-        }
-        // The class is disabled and already deleted, or another controller's class has its name.
-        _ => {}
-    }
-    plan.actions.extend(service_actions);
-    Ok(plan)
-}
-
-/// Reconciles the LoadBalancer Service that `class` may request, whose endpoints are the proxies.
-fn reconcile_service(
-    cluster: &Cluster,
-    class: Option<&IngressClass>,
-    proxy_nodes: &Selector,
-) -> Result<Vec<Action>, Undecodable> {
-    let requested = class
-        .map(Settings::of)
-        .and_then(|(settings, _warnings)| settings.address);
-    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
-    let mut endpoints = Vec::new();
-    if requested.is_some() {
-        let selected = nodes
-            .iter()
-            .filter(|(_, proxy)| proxy_nodes.matches(&proxy.labels));
-        for (node, proxy) in selected.take(MAX_NODES) {
-            endpoints.push((node.name.as_str(), proxy.internal.as_slice()));
-        }
-    }
-    ingress_address::reconcile(cluster, requested.as_deref(), endpoints)
-}
-
-fn clear_all_addresses(cluster: &Cluster, plan: &mut Plan) {
-    for ingress in built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok()) {
-        if !status_addresses(&ingress).is_empty() || claims::has_new(&ingress) {
-            plan.push(write_addresses(&ingress, &[]));
-        }
-    }
-}
-
-/// Returns `class` with annotations that say whether it is the default class, which nodes run the
-/// proxy, and whether any Gateway is served.
-fn annotated(cluster: &Cluster, class: &IngressClass, proxy_nodes: &Selector) -> IngressClass {
-    let mut wanted = class.clone();
-    if annotation(&class.metadata, AUTOMATIC) == Some("true") {
-        // Aliases do not keep the class from being the default, unless one is the default itself.
-        let has_no_rival = cluster.list_small_kind::<IngressClass>(None).all(|other| {
-            let is_default = annotation(&other.metadata, IS_DEFAULT) == Some("true");
-            is_built_in(&other) || (has_our_controller(&other) && !is_default)
-        });
-        set_or_remove_annotation(&mut wanted, IS_DEFAULT, Some(has_no_rival.to_string()));
-    }
-    let selector_text = (!proxy_nodes.is_empty()).then(|| proxy_nodes.to_string());
-    set_or_remove_annotation(&mut wanted, NODE_SELECTOR, selector_text);
-    let configs = cluster.view::<PublishedConfigs>();
-    let has_gateways = configs.gateways().next().is_some();
-    let in_use = has_gateways.then(|| "true".to_owned());
-    set_or_remove_annotation(&mut wanted, gateways::IN_USE, in_use);
-    wanted
-}
-
-fn set_or_remove_annotation(class: &mut IngressClass, key: &str, value: Option<String>) {
-    if let Some(value) = value {
-        let annotations = class.metadata.annotations.get_or_insert_default();
-        annotations.insert(key.to_owned(), value);
-    } else if let Some(annotations) = &mut class.metadata.annotations {
-        annotations.remove(key);
-    }
-}
-
-fn new_class() -> IngressClass {
-    let mut class = IngressClass::default();
-    class.metadata.name = Some(CLASS.to_owned());
-    // Only a new class gets `SERVE_TRAEFIK`. An upgraded cluster keeps its old class, and so does
-    // not suddenly serve the Ingresses of the class `traefik`.
-    let annotations = [AUTOMATIC, SERVE_TRAEFIK].map(|key| (key.to_owned(), "true".to_owned()));
-    class.metadata.annotations = Some(annotations.into());
-    class.spec = Some(IngressClassSpec {
-        controller: Some(caravel_ingress_rules::CONTROLLER.to_owned()),
-        parameters: None,
-    });
-    class
-}
-
-/// The addresses for an Ingress's status: those of the class's LoadBalancer Service if it has any,
-/// and otherwise those of the selected nodes.
-fn current_addresses(cluster: &Cluster, proxy_nodes: &Selector) -> Vec<IngressLoadBalancerIngress> {
-    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
-    let selected = || {
-        nodes
-            .values()
-            .filter(|node| proxy_nodes.matches(&node.labels))
-    };
-    let load_balancer_ips = ingress_address::assigned(cluster);
-    let ips: BTreeSet<_> = if load_balancer_ips.is_empty() {
-        ingress_nodes::listed(selected)
-    } else {
-        load_balancer_ips.iter().collect()
-    };
-    let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
-        ip: Some(ip.to_string()),
-        ..IngressLoadBalancerIngress::default()
-    };
-    ips.into_iter().map(entry).collect()
-}
-
-fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
-    let status = ingress.status.as_ref();
-    let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
-    addresses.unwrap_or_default()
-}
-
-fn write_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Action {
-    let mut ingress = ingress.clone();
-    ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
-        ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
-    });
-    Action::update_status(&ingress)
 }
 
 #[cfg(test)]

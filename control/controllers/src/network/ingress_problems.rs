@@ -30,7 +30,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
-use super::ingress::built_in;
+use super::ingress::our_ingresses;
 use super::ingress_routes::IngressRoutes;
 use super::shared_ports::{self, SharedPortClaims};
 use crate::cluster::Cluster;
@@ -120,7 +120,7 @@ fn affected_by_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     if before == after {
         return Vec::new();
     }
-    object_names(built_in(changed.cluster))
+    object_names(our_ingresses(changed.cluster))
 }
 
 /// Returns the Ingresses that name a changed Secret.
@@ -138,7 +138,7 @@ fn affected_by_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = before_and_after(changed).map(|service| proxy_port(&*service?));
     // A Service that takes or frees one of the proxy's ports affects every Ingress.
     if before != after {
-        return object_names(built_in(changed.cluster));
+        return object_names(our_ingresses(changed.cluster));
     }
     let fields = |service: &Service| {
         let spec = service.spec.as_ref()?;

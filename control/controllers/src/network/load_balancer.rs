@@ -44,8 +44,8 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<Service>(if_relevant),
         on::<Node>(|changed| enqueue_if(NodeNetwork::has_changed(changed))),
-        on::<EndpointSlice>(if_local),
-        on::<Ingress>(if_first_or_last),
+        on::<EndpointSlice>(if_local_endpoints_changed),
+        on::<Ingress>(if_first_or_last_ingress),
         on::<CustomResourceDefinition>(|changed| {
             enqueue_if(changed.meta().name == metallb::POOL_CRD)
         }),
@@ -54,67 +54,16 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Returns the controller's only work queue key if `wanted`.
-fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
-    Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
-}
-
 /// Indexes the Services of type LoadBalancer, and the Services that used to have that type and
 /// still need a cleanup. They all have the empty string as their index key.
 static RELEVANT: Index<Service> = Index::of_entry(|entry| {
     // A Service that cannot be decoded is indexed if its status lists addresses.
     let is_relevant = entry.decode::<Service>().map_or_else(
-        |_| !listed_addresses(entry).is_empty(),
+        |_| !addresses_in_json(entry).is_empty(),
         |service| balancer::is_balanced(&service) || status::is_managed(&service),
     );
     Vec::from_iter(is_relevant.then(String::new))
 });
-
-/// The addresses in the status of a Service that cannot be decoded. The addresses stay reserved for
-/// that Service.
-fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
-    let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
-    let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
-    let listed = ingress.into_iter().flatten();
-    listed
-        .filter_map(|point| point["ip"].as_str()?.parse().ok())
-        .collect()
-}
-
-fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let mut services = entries_before_and_after(changed).into_iter().flatten();
-    enqueue_if(services.any(|service| !RELEVANT.terms(service).is_empty()))
-}
-
-/// Enqueues when the endpoints of a Service with `externalTrafficPolicy: Local` change.
-fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let names = service_slices::services(changed, None);
-    let mut services = names
-        .iter()
-        .filter_map(|name| changed.cluster.get::<Service>(name).ok()?);
-    enqueue_if(
-        services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)),
-    )
-}
-
-/// Enqueues when the first Ingress of the built-in class appears or the last disappears. Ports 80
-/// and 443 of the nodes are reserved while any such Ingress exists.
-///
-/// The Ingresses cannot simply be counted: if two are created together, both changes may see a
-/// count of two. So the test is that no Ingress sorts before the changed one. That holds for one of
-/// the first Ingresses, and also after the last deletion.
-fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
-        ingress.is_some_and(|ingress| caravel_ingress_rules::is_recorded_as_ours(&ingress))
-    });
-    let mut ingresses = ingress::built_in(changed.cluster);
-    enqueue_if(
-        before != after
-            && ingresses
-                .next()
-                .is_none_or(|first| first.key >= changed.entry.key),
-    )
-}
 
 /// Assigns addresses to the Services that this controller is responsible for. From the other
 /// Services, `status::release` removes this controller's condition and finalizer.
@@ -124,7 +73,7 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, now) = (context.settings, context.now);
-    let has_metallb = metallb::has_pool(cluster);
+    let metallb_has_pool = metallb::has_pool(cluster);
     let mut plan = Plan::nothing();
     let mut writes = Vec::new();
     let mut requests = Vec::new();
@@ -132,11 +81,11 @@ fn reconcile(
     let mut taken_addresses = Vec::new();
     for entry in cluster.lookup(&RELEVANT, None, "") {
         let Ok(service) = entry.decode::<Service>() else {
-            taken_addresses.extend(listed_addresses(entry));
+            taken_addresses.extend(addresses_in_json(entry));
             continue;
         };
         let class = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_class.as_deref());
-        let is_ours = is_ours_to_serve(entry, &service, class, has_metallb);
+        let is_ours = is_ours_to_serve(entry, &service, class, metallb_has_pool);
         let wants_address =
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
         let is_enabled = settings.load_balancer.is_some();
@@ -144,10 +93,11 @@ fn reconcile(
             requests.push(Request::new(cluster, service));
         } else {
             taken_addresses.extend(balancer::addresses(&service));
-            let mut actions = status::release(&service, has_metallb);
-            let is_left_to_metallb = has_metallb && class.is_none() && wants_address && is_enabled;
+            let mut actions = status::release(&service, metallb_has_pool);
+            let is_left_to_metallb =
+                metallb_has_pool && class.is_none() && wants_address && is_enabled;
             if is_left_to_metallb {
-                actions.extend(status::left_to_metallb(&service, now));
+                actions.extend(status::left_to_metallb_event(&service, now));
             }
             writes.push((name_of(&*service), actions));
         }
@@ -166,26 +116,33 @@ fn reconcile(
 }
 
 /// Whether this controller is responsible for a Service whose `loadBalancerClass` is `class`.
+///
+/// ```text
+/// class     addresses are from   responsible
+/// ours      anyone               yes
+/// another   anyone               no
+/// none      MetalLB              only while MetalLB has no pool
+/// none      another controller   no
+/// none      this controller      yes
+/// none      nobody yet           only while MetalLB has no pool
+/// ```
 fn is_ours_to_serve(
     entry: &Entry,
     service: &Service,
     class: Option<&str>,
-    has_metallb: bool,
+    metallb_has_pool: bool,
 ) -> bool {
     if let Some(class) = class {
         return class == CLASS;
     }
-    // A Service that got its address from MetalLB is adopted once MetalLB has no pool, unless
-    // another controller has taken it over (`has_successor`).
-    if status::is_of_metallb(service) && !metallb::has_successor(entry) {
-        return !has_metallb;
+    if status::is_assigned_by_metallb(service) && !metallb::has_third_party_addresses(entry) {
+        return !metallb_has_pool;
     }
     if status::is_foreign(service) {
         return false;
     }
-    // While MetalLB has a pool, keep only the Services that this controller already serves. Those
-    // have a `Mode`, which says whether their addresses come from the nodes or from a pool.
-    !has_metallb || Mode::of(service).is_some()
+    // A Service has a `Mode` (nodes or pool) if this controller already serves it.
+    !metallb_has_pool || Mode::of(service).is_some()
 }
 
 /// Assigns addresses to the requests, the oldest Service first, and returns the writes that publish
@@ -206,7 +163,7 @@ fn serve(
     let nodes = Vec::from_iter(nodes.values());
     // Ports 80 and 443 are reserved if the Ingress proxy serves anything, or has its own
     // LoadBalancer Service.
-    let serves_ingresses = settings.ingress && ingress::built_in(cluster).next().is_some();
+    let serves_ingresses = settings.ingress && ingress::our_ingresses(cluster).next().is_some();
     let has_ingress = serves_ingresses
         || requests
             .iter()
@@ -225,17 +182,18 @@ fn serve(
     let outcomes = pool_outcomes.into_iter().chain(node_outcomes);
 
     let crd = CustomResourceDefinition::resource_type().key("", metallb::POOL_CRD);
-    let has_metallb_crd = cluster.entry(&crd).is_some();
+    let is_metallb_installed = cluster.entry(&crd).is_some();
     let mut writes = Vec::new();
     for (request, mut outcome) in from_pool.iter().chain(&from_nodes).zip(outcomes) {
-        // When the Ingress proxy takes over a port of the Service, the status keeps listing that
-        // port for a few seconds. Reconcile again when that time is over.
+        // When the Ingress proxy takes over a port of the Service, the port stays exclusive for a
+        // few seconds. Reconcile again when that time is over.
         if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
             plan.again(at);
         }
         // If another controller keeps clearing the addresses, they are restored only at intervals.
-        let contested = status::contested_until(&request.service, &outcome, has_metallb_crd);
-        if let Some(at) = contested.filter(|at| *at > now) {
+        // MetalLB does that even without a pool, so its CRD is what counts here.
+        let rewrite_at = status::earliest_rewrite(&request.service, &outcome, is_metallb_installed);
+        if let Some(at) = rewrite_at.filter(|at| *at > now) {
             plan.again(at);
             continue;
         }
@@ -281,4 +239,55 @@ fn add_writes(
         .into_iter()
         .flat_map(|(_, actions)| actions)
         .collect();
+}
+
+/// The addresses in the status of a Service that cannot be decoded. The addresses stay reserved for
+/// that Service.
+fn addresses_in_json(service: &Entry) -> Vec<IpAddr> {
+    let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
+    let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
+    let listed = ingress.into_iter().flatten();
+    listed
+        .filter_map(|point| point["ip"].as_str()?.parse().ok())
+        .collect()
+}
+
+/// Returns the controller's only work queue key if `wanted`.
+fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
+    Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
+}
+
+fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut services = entries_before_and_after(changed).into_iter().flatten();
+    enqueue_if(services.any(|service| !RELEVANT.terms(service).is_empty()))
+}
+
+/// Enqueues when the endpoints of a Service with `externalTrafficPolicy: Local` change.
+fn if_local_endpoints_changed(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let names = service_slices::services(changed, None);
+    let mut services = names
+        .iter()
+        .filter_map(|name| changed.cluster.get::<Service>(name).ok()?);
+    enqueue_if(
+        services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)),
+    )
+}
+
+/// Enqueues when the first Ingress of the built-in class appears or the last disappears. Ports 80
+/// and 443 of the nodes are reserved while any such Ingress exists.
+///
+/// The Ingresses cannot simply be counted: if `a` and `b` are created together, both changes may
+/// see a count of two. So a change enqueues if no Ingress has a lower key than the changed one.
+/// That holds for the creation of `a`, and also for the deletion of the last Ingress.
+fn if_first_or_last_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
+        ingress.is_some_and(|ingress| caravel_ingress_rules::is_recorded_as_ours(&ingress))
+    });
+    let mut ingresses = ingress::our_ingresses(changed.cluster);
+    enqueue_if(
+        before != after
+            && ingresses
+                .next()
+                .is_none_or(|lowest| lowest.key >= changed.entry.key),
+    )
 }

@@ -5,8 +5,12 @@
 //! `tolerationSeconds` count from when this controller first saw the taint for this pod, not from
 //! the taint's `timeAdded`. It does not matter who set the taint.
 //!
-//! A pod that waits for its eviction is *marked* with a pod condition, from which the next leader
-//! learns when the wait began. See [`timers`].
+//! Each taint that a pod tolerates for a limited time has a *timer*. A reconcile runs a timer by
+//! naming it in `plan.running_timers`. The pod's next reconcile finds the same names, with their
+//! elapsed times, in `context.last.timer_elapsed`.
+//!
+//! Timers are kept only in memory. So a pod that waits for its eviction is also *marked* with a
+//! pod condition, from which the next leader learns when the wait began. See [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,54 +42,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The name of a timer that serves only as a flag. It tells the next reconcile that this controller
-/// has deleted the pod, so that `report_cancellation` does not report a cancelled eviction.
-const DELETION_PLANNED: &str = "evicting";
-
-/// The NoExecute taints of a node. The store keeps this summary for each node that has any.
-#[derive(PartialEq)]
-struct Tainted(Vec<Taint>);
-
-impl Summary for Tainted {
-    type Kind = Node;
-
-    fn of(node: &Node) -> Option<Self> {
-        let taints = Vec::from_iter(evicting_taints(node).cloned());
-        (!taints.is_empty()).then_some(Tainted(taints))
-    }
-}
-
-/// Enqueues a changed pod if it is on a tainted node, or if it is still marked.
-fn if_eviction_may_apply(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let Some(node) = &changed.meta().node else {
-        return Vec::new();
-    };
-    let tainted = changed.cluster.view::<Summaries<Tainted>>();
-    if tainted.get(&ObjectName::cluster(node)).is_some() || timers::is_marked(changed.entry) {
-        itself(changed)
-    } else {
-        Vec::new()
-    }
-}
-
-fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
-    let taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
-    taints.filter(|taint| taint.effect == "NoExecute")
-}
-
-/// Enqueues all pods of a node whose NoExecute taints have changed. For a new node without such
-/// taints, it enqueues only the marked pods, because their marks must be removed.
-fn pods_to_recheck(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let is_new = changed.previous.is_none() && !changed.deleted;
-    let have_taints_changed = Tainted::has_changed(changed);
-    if !have_taints_changed && !is_new {
-        return Vec::new();
-    }
-    super::pods_on(changed.cluster, &changed.meta().name)
-        .filter(|pod| have_taints_changed || timers::is_marked(pod))
-        .map(|pod| pod.key.object())
-        .collect()
-}
+/// A timer whose time is never read. Its presence tells the next reconcile that this controller has
+/// deleted the pod, so that `report_cancellation` does not report a cancelled eviction.
+const DELETION_PLANNED_TIMER: &str = "evicting";
 
 fn reconcile(
     cluster: &Cluster,
@@ -103,11 +62,11 @@ fn reconcile(
     };
     // A terminated pod gets no `DisruptionTarget` condition, because a Job must still count its
     // real result.
-    let needs_condition = !pods::is_terminal(&pod)
+    let needs_disruption_target = !pods::is_terminal(&pod)
         && pods::condition(&pod, "DisruptionTarget")
             .is_none_or(|condition| condition.status != "True");
     // A pod that is already being deleted is evicted only if it still needs that condition.
-    if pod.metadata.deletion_timestamp.is_some() && !needs_condition {
+    if pod.metadata.deletion_timestamp.is_some() && !needs_disruption_target {
         return Ok(Plan::nothing());
     }
     let time_limits = time_limits_by_taint(&pod, &node);
@@ -118,15 +77,17 @@ fn reconcile(
         return Ok(plan);
     }
     let mut plan = Plan::nothing();
-    let time_left = timers::schedule_and_get_time_left(&pod, &time_limits, context, &mut plan);
+    // This adds the pod's timers to `plan`.
+    let time_left = timers::run_and_get_time_left(&pod, &time_limits, context, &mut plan);
     if !time_left.is_zero() {
         plan.actions.extend(timers::mark(&pod, context.now));
         // Reconcile again when the time is up, and not before.
         plan.again(time::after(context.now, seconds_rounded_up(time_left)));
         return Ok(plan);
     }
-    plan.running_timers.insert(DELETION_PLANNED.to_owned());
-    if needs_condition {
+    plan.running_timers
+        .insert(DELETION_PLANNED_TIMER.to_owned());
+    if needs_disruption_target {
         plan.push(Action::update_status(&disrupted(
             &pod,
             "DeletionByTaintManager",
@@ -155,7 +116,7 @@ fn time_limits_by_taint<'a>(pod: &Pod, node: &'a Node) -> BTreeMap<&'a str, Dura
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
     let mut time_limits = BTreeMap::new();
-    for taint in evicting_taints(node) {
+    for taint in no_execute_taints(node) {
         if let Some(limit) = tolerated_for(taint, &tolerations) {
             time_limits.insert(taint.key.as_str(), limit);
         }
@@ -163,20 +124,30 @@ fn time_limits_by_taint<'a>(pod: &Pod, node: &'a Node) -> BTreeMap<&'a str, Dura
     time_limits
 }
 
-fn seconds_rounded_up(duration: Duration) -> i64 {
-    let whole_seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
-    if duration.subsec_nanos() > 0 {
-        whole_seconds.saturating_add(1)
-    } else {
-        whole_seconds
-    }
+fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
+    let taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    taints.filter(|taint| taint.effect == "NoExecute")
+}
+
+/// How long the pod tolerates the taint. `None` means for ever.
+fn tolerated_for(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration> {
+    let first = tolerations
+        .iter()
+        .find(|toleration| tolerates(toleration, taint));
+    let Some(toleration) = first else {
+        return Some(Duration::ZERO);
+    };
+    // A toleration without `tolerationSeconds` never expires, and a negative value counts as 0.
+    let seconds = toleration.toleration_seconds?;
+    Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
 /// Plans an Event that says that the pod's eviction is cancelled, if one was pending.
 fn report_cancellation(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
-    // An eviction was pending if the previous reconcile left its toleration timers running.
-    let running = &context.last.timer_elapsed;
-    let was_pending = !running.is_empty() && !running.contains_key(DELETION_PLANNED);
+    // An eviction was pending if the previous reconcile ran timers, but did not delete the pod.
+    let previous_timers = &context.last.timer_elapsed;
+    let was_pending =
+        !previous_timers.is_empty() && !previous_timers.contains_key(DELETION_PLANNED_TIMER);
     if !was_pending {
         return Plan::nothing();
     }
@@ -196,17 +167,53 @@ fn report_cancellation(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan
     ))])
 }
 
-/// How long the pod tolerates the taint. `None` means for ever.
-fn tolerated_for(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration> {
-    let first = tolerations
-        .iter()
-        .find(|toleration| tolerates(toleration, taint));
-    let Some(toleration) = first else {
-        return Some(Duration::ZERO);
+fn seconds_rounded_up(duration: Duration) -> i64 {
+    let whole_seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
+    if duration.subsec_nanos() > 0 {
+        whole_seconds.saturating_add(1)
+    } else {
+        whole_seconds
+    }
+}
+
+/// The NoExecute taints of a node. The store keeps this summary for each node that has any.
+#[derive(PartialEq)]
+struct Tainted(Vec<Taint>);
+
+impl Summary for Tainted {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        let taints = Vec::from_iter(no_execute_taints(node).cloned());
+        (!taints.is_empty()).then_some(Tainted(taints))
+    }
+}
+
+/// Enqueues a changed pod if it is on a tainted node, or if it is still marked.
+fn if_eviction_may_apply(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let Some(node) = &changed.meta().node else {
+        return Vec::new();
     };
-    // A toleration without `tolerationSeconds` never expires, and a negative value counts as 0.
-    let seconds = toleration.toleration_seconds?;
-    Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    let tainted = changed.cluster.view::<Summaries<Tainted>>();
+    if tainted.get(&ObjectName::cluster(node)).is_some() || timers::is_marked(changed.entry) {
+        itself(changed)
+    } else {
+        Vec::new()
+    }
+}
+
+/// Enqueues all pods of a node whose NoExecute taints have changed. For a new node without such
+/// taints, it enqueues only the marked pods, because their marks must be removed.
+fn pods_to_recheck(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let is_new = changed.previous.is_none() && !changed.deleted;
+    let have_taints_changed = Tainted::has_changed(changed);
+    if !have_taints_changed && !is_new {
+        return Vec::new();
+    }
+    super::pods_on(changed.cluster, &changed.meta().name)
+        .filter(|pod| have_taints_changed || timers::is_marked(pod))
+        .map(|pod| pod.key.object())
+        .collect()
 }
 
 #[cfg(test)]

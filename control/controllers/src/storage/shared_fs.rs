@@ -1,12 +1,18 @@
 //! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS
 //! or GlusterFS (ADR 91).
 //!
-//! The controller asks a node to mount the file system and to create or delete the directory. The
-//! controller then polls for the result, so a file system that hangs blocks none of the
-//! controller's workers. After a failure, the next node is tried.
+//! A node mounts the file system, and creates or deletes the directory. The controller polls for
+//! the result, so a file system that hangs blocks none of its workers.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan.
+//! A reconcile returns a *plan*: the actions to run, in order. An action that fails stops the rest
+//! of the plan. Every poll has the same plan, such as "request the directory, then create the
+//! PersistentVolume", and the node's response decides how far it gets:
+//!
+//! ```text
+//! a conflict error   the node is still working: the plan stops, and the next poll asks it again
+//! any other error    the plan stops, and the next poll reports the error and tries the next node
+//! success            the rest of the plan runs
+//! ```
 
 #[cfg(test)]
 mod tests;
@@ -36,19 +42,20 @@ use crate::storage::binding::annotate;
 use crate::storage::local_path::directory;
 use crate::storage::matching::claim_spec;
 
-const RETRY_SECONDS: i64 = 15;
+const POLL_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The name of the failure counter and of the timer that each reconcile passes on to the next.
 const STATE_KEY: &str = "shared-fs";
 
+/// Plans to create the claim's directory, and then its PersistentVolume.
 pub fn provision(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     context: &ReconcileContext<'_>,
 ) -> Plan {
-    let failed = |why: String| {
+    let report_failure = |why: String| {
         let class = class.metadata.name();
         let message = format!("failed to provision volume with StorageClass {class:?}: {why}");
         vec![warning(claim, "ProvisioningFailed", message)]
@@ -56,31 +63,39 @@ pub fn provision(
     let wanted = claim_spec(claim);
     if wanted.selector.is_some() || wanted.data_source.is_some() || wanted.data_source_ref.is_some()
     {
-        return Plan::of(failed(format!(
+        return Plan::of(report_failure(format!(
             "{PROVISIONER} supports neither a selector nor a data source"
         )));
     }
     let name = format!("pvc-{}", claim.metadata.uid());
     let spec = volume_spec(&name, claim, class);
     if let Err(error) = Share::of_volume(&spec) {
-        return Plan::of(failed(error.to_string()));
+        return Plan::of(report_failure(error.to_string()));
     }
     let message = format!("Successfully provisioned volume {name} using {PROVISIONER}");
     let mut volume = PersistentVolume {
         spec: Some(spec.clone()),
         ..PersistentVolume::default()
     };
-    let deletes = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
+    let needs_finalizer = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
     volume.metadata.name = Some(name);
-    volume.metadata.finalizers = deletes.then(|| vec![FINALIZER.to_owned()]);
+    volume.metadata.finalizers = needs_finalizer.then(|| vec![FINALIZER.to_owned()]);
     annotate(&mut volume.metadata, PROVISIONED_BY, PROVISIONER);
-    let then = vec![
+    let on_success = vec![
         Action::create(&volume),
         event(claim, "ProvisioningSucceeded", message),
     ];
-    on_a_node(cluster, spec, Verb::Provision, context, failed, then)
+    request_from_a_node(
+        cluster,
+        spec,
+        Verb::Provision,
+        context,
+        report_failure,
+        on_success,
+    )
 }
 
+/// Plans to delete the volume's directory, and then the PersistentVolume.
 pub fn delete(
     cluster: &Cluster,
     volume: &PersistentVolume,
@@ -88,8 +103,8 @@ pub fn delete(
 ) -> Plan {
     const REASON: &str = "VolumeFailedDelete";
     // These writes remove the finalizer and delete the PersistentVolume, unless that is done.
-    let then = actions::remove_object(volume);
-    if then.is_empty() {
+    let on_success = actions::remove_object(volume);
+    if on_success.is_empty() {
         return Plan::nothing();
     }
     let phase = volume
@@ -98,7 +113,7 @@ pub fn delete(
         .and_then(|status| status.phase.as_deref());
     // Only the first failure is written to the volume's status, and later ones are only Events.
     // Otherwise each new message would trigger the next reconcile at once, without a back-off.
-    let failed = |why: String| match phase {
+    let report_failure = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
             COMPONENT,
@@ -108,25 +123,31 @@ pub fn delete(
         _ => actions::failed(volume, REASON, &why).actions,
     };
     let spec = volume.spec.clone().unwrap_or_default();
-    on_a_node(cluster, spec, Verb::Discard, context, failed, then)
+    request_from_a_node(
+        cluster,
+        spec,
+        Verb::Discard,
+        context,
+        report_failure,
+        on_success,
+    )
 }
 
-/// Returns a plan that asks a node to create (`Verb::Provision`) or delete (`Verb::Discard`) the
-/// directory, and after that runs the actions in `then`. `failed` builds the actions that report a
-/// failure.
-fn on_a_node(
+/// Returns the plan of one poll. It requests that a node creates (`Verb::Provision`) or deletes
+/// (`Verb::Discard`) the directory. The actions in `on_success` run only once the node has done so.
+fn request_from_a_node(
     cluster: &Cluster,
     volume: PersistentVolumeSpec,
     verb: Verb,
     context: &ReconcileContext<'_>,
-    failed: impl Fn(String) -> Vec<Action>,
-    then: Vec<Action>,
+    report_failure: impl Fn(String) -> Vec<Action>,
+    on_success: Vec<Action>,
 ) -> Plan {
     let mut plan = Plan::nothing();
-    plan.again(time::after(context.now, RETRY_SECONDS));
-    let nodes = candidates(cluster, &volume);
+    plan.again(time::after(context.now, POLL_SECONDS));
+    let nodes = eligible_nodes(cluster, &volume);
     if nodes.is_empty() {
-        plan.actions = failed("no node is ready to mount the file system".into());
+        plan.actions = report_failure("no node is ready to mount the file system".into());
         return plan;
     }
     // `context.last` has the results of the previous reconcile.
@@ -136,18 +157,19 @@ fn on_a_node(
         .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
     let waited = context.last.timer_elapsed.get(STATE_KEY);
-    // The previous attempt has failed if the node returned an error or has taken too long. A
-    // conflict error only means that the node is still working.
+    // `refusal` returns the error of the previous poll's request. The node has failed if that is
+    // not a conflict, or if the node has taken too long.
     if let Some(error) = context
         .last
         .refusal(verb)
         .filter(|error| !error.is_conflict())
     {
         failure_count = failure_count.wrapping_add(1);
-        plan.actions = failed(error.to_string());
+        plan.actions = report_failure(error.to_string());
     } else if waited.is_some_and(|waited| *waited >= NODE_TIMEOUT) {
         failure_count = failure_count.wrapping_add(1);
-        plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
+        plan.actions =
+            report_failure("a node has not finished within ten minutes; trying the next".into());
     } else {
         // Keep the timer running. The branches above leave it out, which resets it.
         plan.running_timers.insert(STATE_KEY.into());
@@ -163,9 +185,10 @@ fn on_a_node(
     plan.push(Action::SharedDirectory {
         node: nodes[failure_count as usize % nodes.len()].clone(),
         volume: Box::new(volume),
+        // The wanted state: true creates the directory, and false deletes it.
         exists: verb == Verb::Provision,
     });
-    plan.actions.extend(then);
+    plan.actions.extend(on_success);
     plan
 }
 
@@ -184,7 +207,7 @@ impl Summary for ReadyNode {
 }
 
 /// The ready nodes that the volume's node affinity allows.
-fn candidates(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName> {
+fn eligible_nodes(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName> {
     let required = volume
         .node_affinity
         .iter()

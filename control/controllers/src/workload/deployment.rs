@@ -48,6 +48,28 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "deployment-controller";
 
+/// The working state of one reconcile: a Deployment, its ReplicaSets and the pending changes.
+pub struct Rollout<'a> {
+    pub deployment: &'a Deployment,
+    pub sets: Vec<Set>,
+    /// The index in `sets` of the ReplicaSet with the current template.
+    pub new: Option<usize>,
+    /// The status with the conditions decided so far.
+    pub status: DeploymentStatus,
+    events: Vec<EventRecord>,
+}
+
+/// One of the Deployment's ReplicaSets, with the changes that this reconcile has decided.
+pub struct Set {
+    /// The working copy. For an old ReplicaSet it is only an *outline*, a copy without large fields
+    /// such as the template. An outline must not be written back, so `Set::update` applies the
+    /// changes to the whole object.
+    pub object: ReplicaSet,
+    /// The ReplicaSet as it is stored, without this reconcile's changes.
+    stored: Outline<ReplicaSet>,
+    changed: bool,
+}
+
 /// Reconciles one Deployment. It stops at the first of these steps that has work to do:
 ///
 /// 1. Adopt and release ReplicaSets.
@@ -83,10 +105,22 @@ fn reconcile(
     }
     // After an adoption, the new ReplicaSet may exist without a Progressing condition.
     progress::record_found_set(&mut rollout, context);
-    if paused || is_scaling(&rollout) {
+    if paused || has_replica_count_changed(&rollout) {
         return Ok(scale_only(rollout, paused, context));
     }
     Ok(step_rollout(rollout, cluster, context))
+}
+
+/// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
+fn has_replica_count_changed(rollout: &Rollout<'_>) -> bool {
+    let active = rollout
+        .sets
+        .iter()
+        .map(|set| &set.object)
+        .filter(|set| scaling::replicas(set) > 0);
+    active
+        .filter_map(|set| history::annotation_number(set, history::DESIRED_REPLICAS))
+        .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
 /// Resizes the ReplicaSets for `spec.replicas`, without advancing the rollout.
@@ -94,7 +128,7 @@ fn scale_only(mut rollout: Rollout<'_>, paused: bool, context: &ReconcileContext
     scaling::scale(&mut rollout);
     let mut plan = Plan::nothing();
     if paused {
-        clean_up(&rollout, &mut plan);
+        delete_expired_sets(&rollout, &mut plan);
     }
     rollout.move_changes_to(&mut plan);
     plan.actions
@@ -102,24 +136,24 @@ fn scale_only(mut rollout: Rollout<'_>, paused: bool, context: &ReconcileContext
     plan
 }
 
+/// Takes one step of the rolling update, or else of Recreate.
 fn step_rollout(
     mut rollout: Rollout<'_>,
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
 ) -> Plan {
     let deployment = rollout.deployment;
-    // Take one step of the rolling update, or else of Recreate. The `scaling` functions return
-    // whether they scaled a ReplicaSet.
-    let is_in_progress = if scaling::is_rolling(deployment) {
+    // `roll`, `stop_old` and `scale_new` return whether they scaled a ReplicaSet.
+    let has_scaled_or_waits = if scaling::is_rolling(deployment) {
         if rollout.new.is_none() {
             return rollout.create_new(cluster, context);
         }
         scaling::roll(&mut rollout)
-    } else if let Some(pod) = unstoppable_pod(cluster, &rollout) {
+    } else if let Some(pod) = pod_that_postpones_recreate(cluster, &rollout) {
         // Recreate is postponed, and the old pods keep running.
         progress::record_unreachable_node(&mut rollout, &pod.meta, context);
         true
-    } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
+    } else if scaling::stop_old(&mut rollout) || may_old_pods_still_run(cluster, &rollout) {
         // Recreate has scaled the old ReplicaSets to zero, and waits for their pods to stop.
         true
     } else {
@@ -130,8 +164,8 @@ fn step_rollout(
         scaling::scale_new(&mut rollout)
     };
     let mut plan = Plan::nothing();
-    if !is_in_progress && progress::is_complete(deployment, &rollout.status) {
-        clean_up(&rollout, &mut plan);
+    if !has_scaled_or_waits && progress::is_complete(deployment, &rollout.status) {
+        delete_expired_sets(&rollout, &mut plan);
     }
     rollout.move_changes_to(&mut plan);
     // `context.last` has the results of the previous reconcile's writes.
@@ -146,87 +180,115 @@ fn step_rollout(
     plan
 }
 
-/// Enqueues the Deployment of a pod that terminated or was deleted, because Recreate waits for the
-/// last old pod.
-fn of_terminated_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let has_terminated =
-        || changed.deleted || PodSummary::of(changed.entry).is_some_and(|pod| pod.is_terminal);
-    if set_of(changed.meta()).is_none() || !has_terminated() {
-        return Vec::new();
+/// Returns the pod for which a Recreate rollout is postponed: an old pod on an unreachable node,
+/// while other old pods still run.
+///
+/// Recreate starts no new pod until that pod has stopped. If the other old pods were stopped now,
+/// as upstream does, the Deployment would have no pods at all until the node returns. So the
+/// rollout waits until the node returns, or until the pod has been removed and replaced on another
+/// node. It does not wait for a pod that [`tolerates_failed_node`].
+fn pod_that_postpones_recreate(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
+    let old = Vec::from_iter(
+        rollout
+            .old_by_age()
+            .into_iter()
+            .map(|index| &rollout.sets[index].object),
+    );
+    // There is nothing to postpone if no pods are wanted, or if the old ReplicaSets are already
+    // scaled to zero.
+    if scaling::wanted(rollout.deployment) == 0 || old.iter().all(|set| scaling::replicas(set) == 0)
+    {
+        return None;
     }
-    Vec::from_iter(deployment_of(changed.cluster, changed.meta()))
-}
-
-/// Enqueues the Deployments with a pod on a node that has become unreachable, or reachable again.
-fn of_unreachable_node(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let pods = affected_pods(changed).into_iter();
-    pods.filter_map(|pod| deployment_of(changed.cluster, &pod.meta))
-        .collect()
-}
-
-fn set_of(pod: &Meta) -> Option<&str> {
-    let owner = pod.controller()?;
-    (owner.kind == ReplicaSet::resource_type().kind).then_some(owner.name.as_str())
-}
-
-fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
-    let set = cluster.entry(&ReplicaSet::resource_type().key(&pod.namespace, set_of(pod)?))?;
-    Some(ObjectName::new(
-        &pod.namespace,
-        &set.meta.controller()?.name,
-    ))
-}
-
-/// One of the Deployment's ReplicaSets, with the changes that this reconcile has decided.
-pub struct Set {
-    /// The working copy. For an old ReplicaSet it is only an *outline*, a copy without large fields
-    /// such as the template. An outline must not be written back, so `Set::update` applies the
-    /// changes to the whole object.
-    pub object: ReplicaSet,
-    /// The ReplicaSet as it is stored, without this reconcile's changes.
-    stored: Outline<ReplicaSet>,
-    changed: bool,
-}
-
-impl Set {
-    /// Returns an action that updates the annotations, `replicas` and `minReadySeconds`.
-    fn update(&self) -> Action {
-        let annotations = self.object.metadata.annotations.clone().unwrap_or_default();
-        let replicas = self.object.spec.replicas;
-        let min_ready_seconds = self.object.spec.min_ready_seconds;
-        self.stored.update(move |set| {
-            set.metadata
-                .annotations
-                .get_or_insert_default()
-                .extend(annotations.clone());
-            set.spec.replicas = replicas;
-            set.spec.min_ready_seconds = min_ready_seconds;
+    let pods = old
+        .iter()
+        .flat_map(|set| OwnerId::from(&set.metadata).entries::<Pod>(cluster));
+    let bound = pods.filter(|pod| {
+        pod.meta.node.is_some() && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
+    });
+    let (unreachable_pods, reachable_pods): (Vec<_>, Vec<_>) = bound.partition(|pod| {
+        pod.meta
+            .node
+            .as_ref()
+            .is_some_and(|node| is_unreachable(cluster, node))
+    });
+    // Postponing only serves to keep the reachable old pods running. If they are all terminating,
+    // it would just let the old ReplicaSet start more pods with the old template.
+    if reachable_pods.iter().all(|pod| pod.meta.is_terminating()) {
+        return None;
+    }
+    unreachable_pods
+        .into_iter()
+        .find(|pod| {
+            pod.decode::<Pod>()
+                .is_ok_and(|pod| !tolerates_failed_node(&pod))
         })
-    }
+        .cloned()
 }
 
-/// The working state of one reconcile: a Deployment, its ReplicaSets and the pending changes.
-pub struct Rollout<'a> {
-    pub deployment: &'a Deployment,
-    pub sets: Vec<Set>,
-    /// The index in `sets` of the ReplicaSet with the current template.
-    pub new: Option<usize>,
-    /// The status with the conditions decided so far.
-    pub status: DeploymentStatus,
-    events: Vec<EventRecord>,
+/// Whether the pod tolerates a taint of a failed node, and so might postpone Recreate for ever. A
+/// pod that tolerates `out-of-service` is never removed from the node. If it tolerates
+/// `unreachable`, its replacement may be scheduled to the same node.
+fn tolerates_failed_node(pod: &Pod) -> bool {
+    let tolerations = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.tolerations.as_deref());
+    let taints = [
+        ("node.kubernetes.io/out-of-service", "NoExecute"),
+        (UNREACHABLE, "NoSchedule"),
+    ];
+    taints.into_iter().any(|(key, effect)| {
+        let taint = Taint {
+            key: key.to_owned(),
+            effect: effect.to_owned(),
+            ..Taint::default()
+        };
+        is_tolerated(&taint, tolerations.unwrap_or_default())
+    })
+}
+
+/// Whether any old pod may still run. That includes a pod that cannot be decoded, and a pod that
+/// the ReplicaSet controller may create before it has observed the scale-down.
+fn may_old_pods_still_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
+    rollout.old_by_age().into_iter().any(|index| {
+        let set = &rollout.sets[index].object;
+        if !scaling::is_observed(set) {
+            return true;
+        }
+        let mut entries = OwnerId::from(&set.metadata).entries::<Pod>(cluster);
+        entries.any(|entry| {
+            !entry
+                .decode::<Pod>()
+                .is_ok_and(|pod| pods::is_terminal(&pod))
+        })
+    })
+}
+
+/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`.
+fn delete_expired_sets(rollout: &Rollout<'_>, plan: &mut Plan) {
+    let old = rollout
+        .old_by_age()
+        .into_iter()
+        .map(|index| &rollout.sets[index].object);
+    plan.isolate(
+        history::expired(rollout.deployment, old)
+            .into_iter()
+            .map(Action::delete),
+    );
 }
 
 impl<'a> Rollout<'a> {
     fn new(deployment: &'a Deployment, sets: &[Outline<ReplicaSet>]) -> Self {
         // Only the ReplicaSets with the current template have a rank. If there are several, the one
         // with the lowest rank is the new ReplicaSet.
-        let ranked = sets.iter().enumerate().filter_map(|(at, set)| {
+        let ranked = sets.iter().enumerate().filter_map(|(index, set)| {
             let rank = history::rank(&set.whole(), deployment)?;
-            Some((rank, &set.metadata.name, at))
+            Some((rank, &set.metadata.name, index))
         });
-        let new = ranked.min().map(|(_rank, _name, at)| at);
-        let set = |(at, stored): (usize, &Outline<ReplicaSet>)| Set {
-            object: if new == Some(at) {
+        let new = ranked.min().map(|(_rank, _name, index)| index);
+        let set = |(index, stored): (usize, &Outline<ReplicaSet>)| Set {
+            object: if new == Some(index) {
                 Arc::unwrap_or_clone(stored.whole())
             } else {
                 ReplicaSet::clone(stored)
@@ -253,18 +315,18 @@ impl<'a> Rollout<'a> {
     }
 
     pub fn new_set(&self) -> Option<&ReplicaSet> {
-        self.new.map(|at| &self.sets[at].object)
+        self.new.map(|index| &self.sets[index].object)
     }
 
     /// Returns the indexes of the old ReplicaSets, oldest first.
     pub fn old_by_age(&self) -> Vec<usize> {
         let mut old: Vec<usize> = (0..self.sets.len())
-            .filter(|at| Some(*at) != self.new)
+            .filter(|index| Some(*index) != self.new)
             .collect();
-        old.sort_by_key(|at| {
+        old.sort_by_key(|index| {
             (
-                history::created(&self.sets[*at].object),
-                self.sets[*at].object.metadata.name.clone(),
+                history::created(&self.sets[*index].object),
+                self.sets[*index].object.metadata.name.clone(),
             )
         });
         old
@@ -275,18 +337,18 @@ impl<'a> Rollout<'a> {
     }
 
     /// Scales the ReplicaSet at this index to `target`, and returns whether its size changed.
-    pub fn scale(&mut self, at: usize, target: i32) -> bool {
-        if scaling::replicas(&self.sets[at].object) == target {
+    pub fn scale(&mut self, index: usize, target: i32) -> bool {
+        if scaling::replicas(&self.sets[index].object) == target {
             return false;
         }
-        self.rescale(at, target)
+        self.rescale(index, target)
     }
 
     /// Like [`Rollout::scale`], but updates the desired and maximum replica annotations even if the
     /// size is unchanged.
-    pub fn rescale(&mut self, at: usize, target: i32) -> bool {
+    pub fn rescale(&mut self, index: usize, target: i32) -> bool {
         let wanted = scaling::wanted(self.deployment);
-        let set = &mut self.sets[at];
+        let set = &mut self.sets[index];
         let before = scaling::replicas(&set.object);
         set.changed |= history::annotate_replicas(
             &mut set.object,
@@ -323,16 +385,19 @@ impl<'a> Rollout<'a> {
     /// Updates the new ReplicaSet's annotations and `minReadySeconds`, and the Deployment's
     /// revision. A returned plan must be applied before the rollout continues.
     fn sync_revision(&mut self) -> Option<Plan> {
-        let newest = self
+        let highest_revision = self
             .old_by_age()
             .into_iter()
-            .map(|at| history::revision(&self.sets[at].object))
+            .map(|index| history::revision(&self.sets[index].object))
             .max()
             .unwrap_or(0);
         let set = &mut self.sets[self.new?];
         // Copy the Deployment's annotations, and raise the revision above those of the old sets.
-        set.changed |=
-            history::annotate(&mut set.object, self.deployment, newest.saturating_add(1));
+        set.changed |= history::annotate(
+            &mut set.object,
+            self.deployment,
+            highest_revision.saturating_add(1),
+        );
         if set.object.spec.min_ready_seconds != self.deployment.spec.min_ready_seconds {
             set.object.spec.min_ready_seconds = self.deployment.spec.min_ready_seconds;
             set.changed = true;
@@ -373,13 +438,17 @@ impl<'a> Rollout<'a> {
         );
         let mut set = history::new_set(self.deployment, replicas);
         let wanted = scaling::wanted(self.deployment);
-        let newest = self
+        let highest_revision = self
             .sets
             .iter()
             .map(|set| history::revision(&set.object))
             .max()
             .unwrap_or(0);
-        history::annotate(&mut set, self.deployment, newest.saturating_add(1));
+        history::annotate(
+            &mut set,
+            self.deployment,
+            highest_revision.saturating_add(1),
+        );
         history::annotate_replicas(
             &mut set,
             wanted,
@@ -454,112 +523,53 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
-fn is_scaling(rollout: &Rollout<'_>) -> bool {
-    let active = rollout
-        .sets
-        .iter()
-        .map(|set| &set.object)
-        .filter(|set| scaling::replicas(set) > 0);
-    active
-        .filter_map(|set| history::annotation_number(set, history::DESIRED_REPLICAS))
-        .any(|desired| desired != scaling::wanted(rollout.deployment))
-}
-
-/// Returns the pod for which a Recreate rollout is postponed: an old pod on an unreachable node,
-/// while other old pods still run.
-///
-/// Recreate starts no new pod until that pod has stopped. If the other old pods were stopped now,
-/// as upstream does, the Deployment would have no pods at all until the node returns.
-fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
-    let old = Vec::from_iter(
-        rollout
-            .old_by_age()
-            .into_iter()
-            .map(|at| &rollout.sets[at].object),
-    );
-    // There is nothing to postpone if no pods are wanted, or if the old ReplicaSets are already
-    // scaled to zero.
-    if scaling::wanted(rollout.deployment) == 0 || old.iter().all(|set| scaling::replicas(set) == 0)
-    {
-        return None;
-    }
-    let pods = old
-        .iter()
-        .flat_map(|set| OwnerId::from(&set.metadata).entries::<Pod>(cluster));
-    let bound = pods.filter(|pod| {
-        pod.meta.node.is_some() && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
-    });
-    let (unreachable_pods, reachable): (Vec<_>, Vec<_>) = bound.partition(|pod| {
-        pod.meta
-            .node
-            .as_ref()
-            .is_some_and(|node| is_unreachable(cluster, node))
-    });
-    // Postponing only serves to keep the reachable old pods running. If they are all terminating,
-    // it would just let the old ReplicaSet start more pods with the old template.
-    if reachable.iter().all(|pod| pod.meta.is_terminating()) {
-        return None;
-    }
-    unreachable_pods
-        .into_iter()
-        .find(|pod| {
-            pod.decode::<Pod>()
-                .is_ok_and(|pod| !tolerates_failure(&pod))
+impl Set {
+    /// Returns an action that updates the annotations, `replicas` and `minReadySeconds`.
+    fn update(&self) -> Action {
+        let annotations = self.object.metadata.annotations.clone().unwrap_or_default();
+        let replicas = self.object.spec.replicas;
+        let min_ready_seconds = self.object.spec.min_ready_seconds;
+        self.stored.update(move |set| {
+            set.metadata
+                .annotations
+                .get_or_insert_default()
+                .extend(annotations.clone());
+            set.spec.replicas = replicas;
+            set.spec.min_ready_seconds = min_ready_seconds;
         })
-        .cloned()
+    }
 }
 
-/// Whether the pod tolerates the taints of a failed node, so that it is useless to wait for the
-/// pod's removal. With `out-of-service`, the pod is never removed from the node. With
-/// `unreachable`, its replacement may be scheduled to the same node.
-fn tolerates_failure(pod: &Pod) -> bool {
-    let tolerations = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.tolerations.as_deref());
-    let taints = [
-        ("node.kubernetes.io/out-of-service", "NoExecute"),
-        (UNREACHABLE, "NoSchedule"),
-    ];
-    taints.into_iter().any(|(key, effect)| {
-        let taint = Taint {
-            key: key.to_owned(),
-            effect: effect.to_owned(),
-            ..Taint::default()
-        };
-        is_tolerated(&taint, tolerations.unwrap_or_default())
-    })
+/// Enqueues the Deployment of a pod that terminated or was deleted, because Recreate waits for the
+/// last old pod.
+fn of_terminated_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let has_terminated =
+        || changed.deleted || PodSummary::of(changed.entry).is_some_and(|pod| pod.is_terminal);
+    if replica_set_name_of(changed.meta()).is_none() || !has_terminated() {
+        return Vec::new();
+    }
+    Vec::from_iter(deployment_of(changed.cluster, changed.meta()))
 }
 
-/// Whether any old pod may still run. That includes a pod that cannot be decoded, and a pod that
-/// the ReplicaSet controller may create before it has observed the scale-down.
-fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
-    rollout.old_by_age().into_iter().any(|at| {
-        let set = &rollout.sets[at].object;
-        if !scaling::is_observed(set) {
-            return true;
-        }
-        let mut entries = OwnerId::from(&set.metadata).entries::<Pod>(cluster);
-        entries.any(|entry| {
-            !entry
-                .decode::<Pod>()
-                .is_ok_and(|pod| pods::is_terminal(&pod))
-        })
-    })
+/// Enqueues the Deployments with a pod on a node that has become unreachable, or reachable again.
+fn of_unreachable_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let pods = affected_pods(changed).into_iter();
+    pods.filter_map(|pod| deployment_of(changed.cluster, &pod.meta))
+        .collect()
 }
 
-/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`.
-fn clean_up(rollout: &Rollout<'_>, plan: &mut Plan) {
-    let old = rollout
-        .old_by_age()
-        .into_iter()
-        .map(|at| &rollout.sets[at].object);
-    plan.isolate(
-        history::expired(rollout.deployment, old)
-            .into_iter()
-            .map(Action::delete),
-    );
+fn replica_set_name_of(pod: &Meta) -> Option<&str> {
+    let owner = pod.controller()?;
+    (owner.kind == ReplicaSet::resource_type().kind).then_some(owner.name.as_str())
+}
+
+fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
+    let set = cluster
+        .entry(&ReplicaSet::resource_type().key(&pod.namespace, replica_set_name_of(pod)?))?;
+    Some(ObjectName::new(
+        &pod.namespace,
+        &set.meta.controller()?.name,
+    ))
 }
 
 #[cfg(test)]

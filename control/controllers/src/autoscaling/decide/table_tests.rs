@@ -266,9 +266,9 @@ impl Scenario {
             pods: selector.map(|_| pods),
             readings,
             // With `routed`, requests to a Service can wake the target from zero replicas.
-            services: Vec::from_iter(options.take_flag("routed").then(|| "web".to_owned())),
+            waking_services: Vec::from_iter(options.take_flag("routed").then(|| "web".to_owned())),
             is_in_use: false,
-            pods_on_lost_nodes: 0,
+            pods_on_unreachable_nodes: 0,
         };
         let is_refused = options.take_flag("refused");
         let RowOptions(unknown) = options;
@@ -315,11 +315,11 @@ fn mismatch(row: &str, use_other_sources: bool) -> Option<String> {
         panic!("a row needs at least five columns: {row}");
     };
     let (size, decision) = Scenario::parse(target, states, metrics, use_other_sources).evaluate(0);
-    // `notes` are the Events, and `loaded` names the pods that a scale-down should delete last.
+    // `loaded` names the pods that a scale-down should delete last.
     let output = format!(
         "{} {:?} loaded:{:?}",
         json!(decision.status()),
-        decision.notes,
+        decision.events,
         decision.loaded
     )
     .replace('"', "");
@@ -330,9 +330,9 @@ fn mismatch(row: &str, use_other_sources: bool) -> Option<String> {
     });
     // Every rescale must have an Event, and only a rescale may have one.
     let has_rescale_event = decision
-        .notes
+        .events
         .iter()
-        .any(|note| note.reason.ends_with("Rescale"));
+        .any(|event| event.reason.ends_with("Rescale"));
     let is_event_right = has_rescale_event == decision.rescale.is_some();
     if size == number(expected_size) && has_expected_texts && is_event_right {
         None

@@ -77,9 +77,9 @@ pub(super) fn seen(
         }),
         pods: Ok(pods(spec_replicas)),
         readings,
-        services: Vec::new(),
+        waking_services: Vec::new(),
         is_in_use: false,
-        pods_on_lost_nodes: 0,
+        pods_on_unreachable_nodes: 0,
     }
 }
 
@@ -103,11 +103,11 @@ fn conditions_and_events(decision: &Decision) -> String {
             one.message.as_deref().unwrap()
         )
     });
-    let notes = decision
-        .notes
+    let events = decision
+        .events
         .iter()
-        .map(|note| format!("event {}: {}\n", note.reason, note.message));
-    conditions.chain(notes).collect()
+        .map(|event| format!("event {}: {}\n", event.reason, event.message));
+    conditions.chain(events).collect()
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
         draft.scaled_to_zero(true);
         Arc::make_mut(&mut observed.hpa).status = Some(draft.status);
         // `is_in_use` means that the Service `web` has requests.
-        (observed.pods, observed.services, observed.is_in_use) =
+        (observed.pods, observed.waking_services, observed.is_in_use) =
             (Ok(pods(old_pods)), vec!["web".into()], true);
         let mut decision = decide(
             &observed,
@@ -301,7 +301,7 @@ fn the_resource_usage_of_an_idle_pod_does_not_prevent_scaling_to_zero() {
             vec![samples(&[usage]), queued.clone().map(Reading::Value)],
         );
         observed
-            .services
+            .waking_services
             .extend(has_service.then(|| "web".to_owned()));
         let scale = observed.scale.clone().unwrap();
         let mut decision = decide(
@@ -312,7 +312,7 @@ fn the_resource_usage_of_an_idle_pod_does_not_prevent_scaling_to_zero() {
             now(),
         );
         let (wanted, _) = decision
-            .measure(&observed, &scale, &Tuning::default(), now())
+            .propose_size(&observed, &scale, &Tuning::default(), now())
             .unwrap();
         assert_eq!(
             wanted, expected,

@@ -45,10 +45,9 @@ pub async fn observe(
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),
-        // The Services whose requests wake the target. `sleep::services` finds them.
-        services: Vec::new(),
+        waking_services: Vec::new(),
         is_in_use: false,
-        pods_on_lost_nodes: 0,
+        pods_on_unreachable_nodes: 0,
         hpa,
     };
     // Step 1: read the target's scale. If that fails, only the Services are filled in, from the
@@ -58,7 +57,7 @@ pub async fn observe(
             Ok(path) => path,
             Err(error) => {
                 observed.scale = Err(error);
-                observed.services = sleep::services(cluster, &observed.hpa, None);
+                observed.waking_services = sleep::services(cluster, &observed.hpa, None);
                 return (None, observed);
             }
         };
@@ -66,7 +65,7 @@ pub async fn observe(
         .await
         .map_err(|error| error.to_string());
     let Ok(scale) = &observed.scale else {
-        observed.services = sleep::services(cluster, &observed.hpa, None);
+        observed.waking_services = sleep::services(cluster, &observed.hpa, None);
         return (Some(path), observed);
     };
     // Step 2: find the target's pods, and the Services that route only to them.
@@ -91,7 +90,7 @@ pub async fn observe(
     // Count the pods on unreachable nodes. If there are no others, a request must add a pod.
     if observed.hpa.spec.min_replicas == Some(0) {
         let active = observed.pods.iter().flatten().filter(|pod| is_active(pod));
-        observed.pods_on_lost_nodes =
+        observed.pods_on_unreachable_nodes =
             caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
@@ -103,10 +102,10 @@ pub async fn observe(
     // Let the nodes' reports about these pods' CPU load trigger an early evaluation.
     signals.subscribe_to_cpu_reports(name, &observed.hpa, usable_selector);
     if usable_selector.is_some() {
-        observed.services =
+        observed.waking_services =
             caravel_host::blocking(|| sleep::services(cluster, &observed.hpa, usable_selector));
     }
-    observed.is_in_use = !observed.services.is_empty() && signals.is_in_use(name);
+    observed.is_in_use = !observed.waking_services.is_empty() && signals.is_in_use(name);
     // Step 3: read the metrics, unless `precheck` can decide the size without them.
     let needs_metrics = matches!(precheck(&observed, scale), Precheck::Measure);
     let Some(selector) = usable_selector else {
@@ -129,14 +128,14 @@ pub async fn observe(
         .buffer_unordered(CONCURRENT_READS)
         .count();
     let is_asleep = scale.spec_replicas == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
-    let can_wake = is_asleep && !observed.services.is_empty();
+    let can_wake = is_asleep && !observed.waking_services.is_empty();
     tokio::select! {
         _ = tokio::time::timeout(READ_TIMEOUT, read_all) => {}
         // A slow metric must not delay the wake-up for a waiting request.
         () = signals.until_in_use(name), if can_wake => {}
     }
     // A request may have arrived while the metrics were read.
-    if !observed.services.is_empty() && signals.is_in_use(name) {
+    if !observed.waking_services.is_empty() && signals.is_in_use(name) {
         observed.is_in_use = true;
     }
     (Some(path), observed)

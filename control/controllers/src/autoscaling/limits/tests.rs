@@ -61,13 +61,17 @@ fn without_behavior() {
     ] {
         let mut memory = memory(recommended, &[]);
         let found = limit(None, &bounds, current, wanted, &mut memory, NOW, WINDOW);
-        // `able` is (reason, message), and `limited` is (status, reason, message).
+        // `able_to_scale` is (reason, message), and `scaling_limited` is (status, reason, message).
         assert_eq!(
-            (found.replicas, found.able.0, found.limited.1),
+            (
+                found.replicas,
+                found.able_to_scale.0,
+                found.scaling_limited.1
+            ),
             (expected, able, reason),
             "{current} -> {wanted}"
         );
-        assert_eq!(found.limited.0, reason != "DesiredWithinRange");
+        assert_eq!(found.scaling_limited.0, reason != "DesiredWithinRange");
         assert_eq!(
             memory.recommended(NOW, Duration::from_secs(1)).next(),
             Some(wanted)
@@ -294,7 +298,7 @@ fn with_behavior() {
             WINDOW,
         );
         assert_eq!(
-            (found.replicas, found.limited.1),
+            (found.replicas, found.scaling_limited.1),
             (expected, reason),
             "{what}"
         );

@@ -66,7 +66,7 @@ pub(super) fn tuning() -> Tuning {
 }
 
 /// Builds a `ReplicaCalculator`. `tolerance` is (down, up).
-pub(super) fn counting<'a>(
+pub(super) fn calculator_for<'a>(
     pods: &'a [Outline<Pod>],
     replicas: i32,
     tolerance: (f64, f64),
@@ -84,7 +84,7 @@ pub(super) fn counting<'a>(
 }
 
 /// The default tolerance, as (down, up).
-const DEFAULT_TOLERANCE: (f64, f64) = (0.1, 0.1);
+pub(super) const DEFAULT_TOLERANCE: (f64, f64) = (0.1, 0.1);
 /// A tolerance of only 1% upwards.
 const TIGHT_UPWARDS: (f64, f64) = (0.1, 0.01);
 
@@ -220,7 +220,7 @@ fn utilization_is_computed_as_in_upstream() {
         let what = case.what;
         let pods = pods(case.states, case.requests);
         let tolerance = (case.tolerance.down, case.tolerance.up);
-        let calculator = counting(&pods, case.replicas, tolerance, &tuning);
+        let calculator = calculator_for(&pods, case.replicas, tolerance, &tuning);
         // Measure the whole pod first, and then only one of its two containers.
         let pod_usages: Vec<i64> = case.usages.iter().map(|usage| usage * 2).collect();
         let found = calculator
@@ -309,7 +309,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
         ),
     ] {
         let pods = pods(states, &["1"]);
-        let found = counting(&pods, replicas, tolerance, &tuning)
+        let found = calculator_for(&pods, replicas, tolerance, &tuning)
             .by_average(samples(values), "", target)
             .unwrap();
         assert_eq!((found.replicas, found.usage), want, "average: {what}");
@@ -365,7 +365,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
         ),
     ] {
         let pods = pods(states, &["1"]);
-        let found = counting(&pods, replicas, tolerance, &tuning)
+        let found = calculator_for(&pods, replicas, tolerance, &tuning)
             .by_value(usage, target)
             .unwrap();
         assert_eq!(
@@ -406,7 +406,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             (0, 0),
         ),
     ] {
-        let found = counting(&[], current, tolerance, &tuning).by_share(usage, target);
+        let found = calculator_for(&[], current, tolerance, &tuning).by_share(usage, target);
         assert_eq!((found.replicas, found.usage), want, "share: {what}");
     }
 }
@@ -416,7 +416,7 @@ fn a_failed_calculation_gives_its_reason() {
     let tuning = tuning();
     let (none, some) = (pods("", &["1"]), pods("RR", &["1"]));
     let error_for = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
-        counting(pods, 2, DEFAULT_TOLERANCE, &tuning)
+        calculator_for(pods, 2, DEFAULT_TOLERANCE, &tuning)
             .by_utilization(samples, "cpu", container, 50)
             .unwrap_err()
     };
@@ -452,7 +452,7 @@ fn nothing_is_scaled_in_because_data_is_missing() {
         let pods = pods(&states, &["500m"]);
         let (target, replicas) = (random.random_range(1..300), count);
         let all: Vec<i64> = (0..count).map(|_| random.random_range(0..4000)).collect();
-        let calculator = counting(&pods, replicas, DEFAULT_TOLERANCE, &tuning);
+        let calculator = calculator_for(&pods, replicas, DEFAULT_TOLERANCE, &tuning);
         let mut known = samples(&all);
         known.retain(|_, _| random.random_bool(0.6));
         let missing = pods.iter().filter(|pod| {

@@ -5,11 +5,13 @@
 //! scales it to one replica. The *drain* is a short wait between falling asleep and stopping the
 //! last pod.
 //!
-//! When the autoscaler scales a Deployment to zero, it annotates the Deployment. Without that
-//! annotation, zero replicas could be a user's choice.
+//! When the autoscaler scales a Deployment to zero, it annotates both the Deployment and itself.
+//! Either annotation shows that the workload may be woken. If neither is there, the zero counts as
+//! a user's choice.
 //!
 //! The autoscaler's metric is the length of a queue, with a target of 10 for each pod.
-//! `Fixture::until` waits for a condition, and returns the seconds that passed.
+//! `Fixture::until` waits for a condition, and returns the seconds that passed. `written_replicas`
+//! lists each replica count that the autoscaler has written to the Deployment.
 
 use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -20,26 +22,27 @@ use super::tests::{Fixture, autoscaler, condition, fixture, replicas};
 use super::*;
 use crate::autoscaling::sleep::state_of;
 
-const TARGET: &str = "
+const DEPLOYMENT_YAML: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, namespace: a, uid: d}
 spec: {replicas: 1, selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web, tier: front}}}}
 ";
-const INGRESS: &str = "
+const INGRESS_YAML: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {name: web, namespace: a, uid: i}
 spec: {ingressClassName: caravel, defaultBackend: {service: {name: web, port: {number: 80}}}}
 ";
-const OTHER_POD: &str = "
+const OTHER_POD_YAML: &str = "
 apiVersion: v1
 kind: Pod
 metadata: {name: other, namespace: a, uid: p, labels: {tier: front}}
 spec: {containers: []}
 ";
 
-/// Starts an autoscaler with `minReplicas: 0`, whose target is selected by four Services:
+/// Starts an autoscaler with `minReplicas: 0`, and the Deployment `web`. `behavior` is YAML for the
+/// autoscaler's spec. Four Services select the Deployment's pods:
 ///
 /// - `web` is the only one that an Ingress routes to.
 /// - `internal` has no Ingress.
@@ -62,11 +65,12 @@ async fn start_workload(behavior: &str) -> Fixture {
         service(("named", "tier: front"))
             .replace("spec: {", "spec: {ports: [{port: 80, targetPort: http}], "),
     );
-    objects.extend([TARGET, INGRESS, OTHER_POD].map(str::to_owned));
+    objects.extend([DEPLOYMENT_YAML, INGRESS_YAML, OTHER_POD_YAML].map(str::to_owned));
     objects.push(autoscaler("web", behavior).replace("minReplicas: 1", "minReplicas: 0"));
     fixture(&objects).await
 }
 
+/// Returns `asleep` or `awake`, or `None` if requests for the Service wake no workload.
 fn sleep_state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
     state_of(&snapshot.clone().into(), &ObjectName::new("a", service))
 }
@@ -88,8 +92,9 @@ fn report_request(fixture: &Fixture, service: &str, is_waiting: bool) {
         .in_use(&fixture.store.snapshot(), &service, is_waiting);
 }
 
+/// Scales the Deployment as a user would, by replacing it. This removes its annotation.
 async fn scale_manually(fixture: &Fixture, replicas: i32) {
-    let target = TARGET.replace("replicas: 1", &format!("replicas: {replicas}"));
+    let target = DEPLOYMENT_YAML.replace("replicas: 1", &format!("replicas: {replicas}"));
     let target = caravel_yaml::from_str(&target).unwrap();
     fixture.api.executor().put(&target).await.unwrap();
 }
@@ -206,7 +211,7 @@ async fn a_target_that_a_user_scaled_to_zero_stays_at_zero() {
 
 /// Returns the object `a/web` as it would be restored from a backup: without a status, and with a
 /// new UID.
-fn export<K: Kind>(fixture: &Fixture) -> Value {
+fn back_up<K: Kind>(fixture: &Fixture) -> Value {
     let entry = fixture
         .store
         .snapshot()
@@ -218,40 +223,48 @@ fn export<K: Kind>(fixture: &Fixture) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sleeping_deployment_has_the_annotation_of_the_upgrade_sample() {
+    let fixture = start_sleeping_workload("").await;
+    let deployment = back_up::<Deployment>(&fixture);
+    fixture.stop().await;
+    let stored = include_str!("../../../../../tests/upgrade/timers/sleeping-deployment.json");
+    let stored: Value = serde_json::from_str(stored).unwrap();
+    assert_eq!(
+        deployment["metadata"]["annotations"],
+        stored["metadata"]["annotations"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
     // These are indexes in `backup`.
     const DEPLOYMENT: usize = 0;
     const AUTOSCALER: usize = 1;
     let old = start_sleeping_workload("").await;
     let backup = [
-        export::<Deployment>(&old),
-        export::<HorizontalPodAutoscaler>(&old),
-        export::<Service>(&old),
+        back_up::<Deployment>(&old),
+        back_up::<HorizontalPodAutoscaler>(&old),
+        back_up::<Service>(&old),
     ];
     old.stop().await;
-    let stored = include_str!("../../../../../tests/upgrade/timers/sleeping-deployment.json");
-    let stored: Value = serde_json::from_str(stored).unwrap();
-    assert_eq!(
-        backup[DEPLOYMENT]["metadata"]["annotations"],
-        stored["metadata"]["annotations"]
-    );
-    // The columns are a label, the indexes in `backup` of the objects that are restored without
-    // their annotations, and the replica counts that the autoscaler then writes. A 0 is the
-    // write that restores the Deployment's annotation, and a 1 wakes the workload.
-    for (what, without_annotations, expected) in [
+    for (what, without_annotations, expected_replica_writes) in [
+        // The only write is the 1 that wakes the workload.
         ("a backup", &[][..], &[1][..]),
+        // The autoscaler first writes 0 again, which restores the Deployment's annotation.
         ("a backup of release 0.4", &[DEPLOYMENT], &[0, 1]),
         (
             "the autoscaler is recreated from its manifest",
             &[AUTOSCALER],
             &[1],
         ),
+        // Neither annotation is left, so the request does not wake the workload.
         (
             "a user scaled the Deployment to zero",
             &[DEPLOYMENT, AUTOSCALER],
             &[],
         ),
     ] {
+        // Restore the three objects of `backup` in every order.
         for order in [
             [0, 1, 2],
             [0, 2, 1],
@@ -260,7 +273,7 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
             [2, 0, 1],
             [2, 1, 0],
         ] {
-            let fixture = fixture(&[INGRESS.to_owned()]).await;
+            let fixture = fixture(&[INGRESS_YAML.to_owned()]).await;
             for index in order {
                 let mut object = backup[index].clone();
                 if without_annotations.contains(&index) {
@@ -274,7 +287,7 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
             sleep(Duration::from_secs(1)).await;
             assert_eq!(
                 *fixture.api.written_replicas.lock(),
-                expected,
+                expected_replica_writes,
                 "{what} {order:?}"
             );
             fixture.stop().await;
@@ -301,33 +314,34 @@ async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_w
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_on_an_unreachable_node_causes_an_extra_replica() {
-    // The columns are the node's Ready condition, the metric's value, whether a request waits, and
-    // the expected replicas. Of the node's two pods, only `woken` causes an extra replica. `pinned`
-    // was placed there after the node became unreachable, so its replacement would be too.
-    for (ready, queue, is_waiting, expected) in [
+    // The node's Ready condition is from the year 2100, and `Unknown` means unreachable. Only the
+    // pod `placed-before-outage` then causes an extra replica. `placed-after-outage` is from 2101,
+    // so its spec must demand that node, and its replacement would be placed on that node too.
+    for (node_ready, queue_length, is_request_waiting, expected_replicas) in [
         ("True", "5", true, 1),
+        // Either a waiting request or the metric is enough to add the replica.
         ("Unknown", "NaN", true, 2),
         ("Unknown", "5", false, 2),
     ] {
         let fixture = start_workload("").await;
-        fixture.set_queue_length(queue);
+        fixture.set_queue_length(queue_length);
         for object in [
-            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "2100-01-01T00:00:00Z"}]}}),
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "woken", "namespace": "a", "labels": {"app": "web"}}, "spec": {"nodeName": "m"}}),
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned", "namespace": "a", "labels": {"app": "web"}, "creationTimestamp": "2101-01-01T00:00:00Z"}, "spec": {"nodeName": "m"}}),
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": node_ready, "lastTransitionTime": "2100-01-01T00:00:00Z"}]}}),
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "placed-before-outage", "namespace": "a", "labels": {"app": "web"}}, "spec": {"nodeName": "m"}}),
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "placed-after-outage", "namespace": "a", "labels": {"app": "web"}, "creationTimestamp": "2101-01-01T00:00:00Z"}, "spec": {"nodeName": "m"}}),
         ] {
             fixture.api.executor().put(&object).await.unwrap();
         }
         for _ in 0..12 {
-            if is_waiting {
+            if is_request_waiting {
                 report_waiting_request(&fixture, "web");
             }
             sleep(Duration::from_secs(5)).await;
         }
         assert_eq!(
             replicas(&fixture.store.snapshot()),
-            expected,
-            "{ready} {queue}"
+            expected_replicas,
+            "{node_ready} {queue_length}"
         );
         fixture.stop().await;
     }

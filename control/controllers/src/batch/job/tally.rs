@@ -100,12 +100,12 @@ impl Tally {
 
 fn unrecorded_successes<'a>(state: &'a JobWithPods<'a>) -> impl Iterator<Item = &'a Outline<Pod>> {
     let all = state.pods.iter();
-    all.filter(move |pod| state.is_unrecorded(pod) && pods::phase(pod) == "Succeeded")
+    all.filter(move |pod| state.needs_recording(pod) && pods::phase(pod) == "Succeeded")
 }
 
 fn unrecorded_failures<'a>(state: &'a JobWithPods<'a>) -> impl Iterator<Item = &'a Outline<Pod>> {
     let all = state.pods.iter();
-    all.filter(move |pod| state.is_unrecorded(pod) && state.has_failed(pod))
+    all.filter(move |pod| state.needs_recording(pod) && state.has_failed(pod))
 }
 
 /// Adds up the three parts of a total.

@@ -32,7 +32,111 @@ use crate::workload::pods;
 /// are newly recorded as completed count against this limit too.
 const MAX_LISTED: usize = 500;
 
-/// Returns the Job's status after step 3: listed pods that have lost their finalizer are moved to the counters.
+/// Lists terminated pods in `status` (step 1), and returns the pods to release once that status is
+/// written (step 2).
+///
+/// `tally` has all of the Job's successes and failures, including those that no status has yet.
+/// `result` is the Job's final outcome, if that is decided. `pod_changes` has the pods that this
+/// reconcile deletes.
+pub fn track(
+    status: &mut JobStatus,
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    result: Option<&JobResult>,
+    pod_changes: &PodChanges,
+) -> Vec<Outline<Pod>> {
+    let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
+    let mut newly_completed: Vec<i32> = Vec::new();
+    let mut to_release = Vec::new();
+    for pod in state.pods.iter().filter(|pod| member::has_finalizer(pod)) {
+        // A pod that an earlier reconcile has listed only needs to be released.
+        if !state.is_listed(pod) {
+            let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
+            let is_full =
+                newly_completed.len() + length(&listed.succeeded) + length(&listed.failed)
+                    >= MAX_LISTED;
+            if is_full || !may_release(state, tally, result, pod) {
+                // The pod keeps its finalizer until a later reconcile.
+                continue;
+            }
+            let uid = pod.metadata.uid().to_owned();
+            if pods::phase(pod) == "Succeeded" {
+                // An indexed Job records the pod's index, and any other Job its UID. `tally`
+                // already includes this pod, so it has the index if the success counts.
+                match state
+                    .index(pod)
+                    .filter(|index| tally.completed_indexes.contains(*index))
+                {
+                    Some(index) => newly_completed.push(index),
+                    // The index is invalid or has already failed, so this success does not count.
+                    None if state.is_indexed() => {}
+                    None => listed.succeeded.get_or_insert_default().push(uid),
+                }
+            } else if is_failure(state, result, pod) && state.needs_recording(pod) {
+                // A failure is always recorded by its UID.
+                listed.failed.get_or_insert_default().push(uid);
+            }
+        }
+        // If this reconcile also deletes the pod, an update of the pod would conflict. The next
+        // reconcile removes its finalizer instead.
+        if !pod_changes.stops(pod) {
+            to_release.push(pod.clone());
+        }
+    }
+    status.uncounted_terminated_pods = Some(listed);
+    if state.is_indexed() {
+        record_indexes(status, state, tally, newly_completed);
+    }
+    to_release
+}
+
+/// Whether the pod's finalizer may be removed once the pod is listed. The pod must have succeeded
+/// or failed, unless the Job has a result or is being deleted.
+fn may_release(
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    result: Option<&JobResult>,
+    pod: &Pod,
+) -> bool {
+    if state.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
+        return true;
+    }
+    // With `backoffLimitPerIndex`, the last failed pod of an index must stay until its replacement
+    // exists, because the replacement copies the failure counts from that pod's annotations.
+    let last_failed = member::index(pod).and_then(|index| tally.replaceable.get(&index));
+    let awaits_replacement = last_failed.is_some_and(|last| last.metadata.uid == pod.metadata.uid);
+    state.has_failed(pod) && !awaits_replacement
+}
+
+/// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.
+fn is_failure(state: &JobWithPods<'_>, result: Option<&JobResult>, pod: &Pod) -> bool {
+    let failed = state.has_failed(pod) || result.is_some_and(|result| !result.success);
+    let policy = state.spec.pod_failure_policy.as_ref();
+    failed && failure_policy::evaluate(policy, pod) != Verdict::Ignored
+}
+
+/// Updates the completed and failed indexes in the status of an indexed Job.
+fn record_indexes(
+    status: &mut JobStatus,
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    newly_completed: Vec<i32>,
+) {
+    let completions = state.spec.completions.unwrap_or(0);
+    let stored_indexes = state
+        .status
+        .completed_indexes
+        .as_deref()
+        .unwrap_or_default();
+    let completed =
+        Indexes::parse(stored_indexes, completions).union(&newly_completed.into_iter().collect());
+    status.succeeded = Some(completed.count()).filter(|count| *count > 0);
+    status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
+    status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
+}
+
+/// Returns the Job's status after step 3, which moves the released pods from the list to the
+/// counters.
 pub fn count_released_pods(state: &JobWithPods<'_>) -> JobStatus {
     let with_finalizer: BTreeSet<&str> = state
         .pods
@@ -71,103 +175,4 @@ pub fn is_idle(status: &JobStatus) -> bool {
         && listed.failed.is_none()
         && status.terminating.unwrap_or(0) == 0
         && status.active.is_none()
-}
-
-/// Lists terminated pods in `status` (step 1). Returns the pods to release once that status is
-/// written. `tally` holds the Job's successes and failures so far, and `result` its final outcome,
-/// if that is decided.
-pub fn track(
-    status: &mut JobStatus,
-    state: &JobWithPods<'_>,
-    tally: &Tally,
-    result: Option<&JobResult>,
-    pod_changes: &PodChanges,
-) -> Vec<Outline<Pod>> {
-    let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
-    let mut newly_completed: Vec<i32> = Vec::new();
-    let mut released = Vec::new();
-    for pod in state.pods.iter().filter(|pod| member::has_finalizer(pod)) {
-        // A pod that an earlier reconcile has listed only needs to be released.
-        if !state.is_listed(pod) {
-            let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
-            let is_full =
-                newly_completed.len() + length(&listed.succeeded) + length(&listed.failed)
-                    >= MAX_LISTED;
-            if is_full || !may_release(state, tally, result, pod) {
-                // The pod keeps its finalizer until a later reconcile.
-                continue;
-            }
-            let uid = pod.metadata.uid().to_owned();
-            // Record a success by its index in an indexed Job, and by its UID in any other Job.
-            // Record a failure by its UID, unless the pod's index is invalid (`is_unrecorded`).
-            if pods::phase(pod) == "Succeeded" {
-                match state
-                    .index(pod)
-                    .filter(|index| tally.completed_indexes.contains(*index))
-                {
-                    Some(index) => newly_completed.push(index),
-                    // The index is invalid or has already failed, so this success does not count.
-                    None if state.is_indexed() => {}
-                    None => listed.succeeded.get_or_insert_default().push(uid),
-                }
-            } else if is_failure(state, result, pod) && state.is_unrecorded(pod) {
-                listed.failed.get_or_insert_default().push(uid);
-            }
-        }
-        // If this reconcile also deletes the pod, an update of the pod would conflict. The next
-        // reconcile removes its finalizer instead.
-        if !pod_changes.stops(pod) {
-            released.push(pod.clone());
-        }
-    }
-    status.uncounted_terminated_pods = Some(listed);
-    if state.is_indexed() {
-        record_indexes(status, state, tally, newly_completed);
-    }
-    released
-}
-
-/// Updates the completed and failed indexes in the status of an indexed Job.
-fn record_indexes(
-    status: &mut JobStatus,
-    state: &JobWithPods<'_>,
-    tally: &Tally,
-    newly_completed: Vec<i32>,
-) {
-    let completions = state.spec.completions.unwrap_or(0);
-    let stored_indexes = state
-        .status
-        .completed_indexes
-        .as_deref()
-        .unwrap_or_default();
-    let completed =
-        Indexes::parse(stored_indexes, completions).union(&newly_completed.into_iter().collect());
-    status.succeeded = Some(completed.count()).filter(|count| *count > 0);
-    status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
-    status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
-}
-
-/// Whether the pod's finalizer may be removed once the pod is listed. The pod must have succeeded
-/// or failed, unless the Job has a result or is being deleted.
-fn may_release(
-    state: &JobWithPods<'_>,
-    tally: &Tally,
-    result: Option<&JobResult>,
-    pod: &Pod,
-) -> bool {
-    if state.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
-        return true;
-    }
-    // With `backoffLimitPerIndex`, the last failed pod of an index must stay until its replacement
-    // exists, because the replacement copies the failure counts from that pod's annotations.
-    let last_failed = member::index(pod).and_then(|index| tally.replaceable.get(&index));
-    let awaits_replacement = last_failed.is_some_and(|last| last.metadata.uid == pod.metadata.uid);
-    state.has_failed(pod) && !awaits_replacement
-}
-
-/// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.
-fn is_failure(state: &JobWithPods<'_>, result: Option<&JobResult>, pod: &Pod) -> bool {
-    let failed = state.has_failed(pod) || result.is_some_and(|result| !result.success);
-    let policy = state.spec.pod_failure_policy.as_ref();
-    failed && failure_policy::evaluate(policy, pod) != Verdict::Ignored
 }

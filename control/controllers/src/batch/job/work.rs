@@ -110,8 +110,9 @@ impl<'a> JobWithPods<'a> {
         member::index(pod).filter(|index| self.is_indexed() && *index < completions)
     }
 
-    /// Whether the pod's result is still to be recorded. A pod without the finalizer has already been handled.
-    pub fn is_unrecorded(&self, pod: &Pod) -> bool {
+    /// Whether the pod's result is still to be recorded. A pod without the finalizer has already
+    /// been handled, and a pod with an invalid index is never recorded.
+    pub fn needs_recording(&self, pod: &Pod) -> bool {
         member::has_finalizer(pod)
             && !self.is_listed(pod)
             && (!self.is_indexed() || self.index(pod).is_some())

@@ -5,7 +5,8 @@
 //! port 80 with each other and with the built-in Ingress proxy. A Gateway's Service has that port
 //! either *exclusively*, or *shared*: the Ingress proxy then serves the Gateway as well.
 //!
-//! The Gateway's reconcile calls [`open_port`]. [`requesters`] lists the certificates to order.
+//! The Gateway's reconcile calls [`add_port_80_unless_taken`]. [`requesters`] lists the
+//! certificates to order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use super::spec;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::ReconcileContext;
 use crate::network::acme_request::{Requester, Unreachable};
-use crate::network::ingress::built_in;
+use crate::network::ingress::our_ingresses;
 use crate::network::shared_ports::{self, SharedPortClaims};
 
 const HTTP: u16 = 80;
@@ -52,7 +53,7 @@ pub fn range() -> KeyRange {
 /// Whether the Ingress proxy uses the nodes' port 80, for an Ingress or for a Gateway that shares
 /// it.
 fn ingress_proxy_has_port(cluster: &Cluster) -> bool {
-    let serves_an_ingress = built_in(cluster).next().is_some();
+    let serves_an_ingress = our_ingresses(cluster).next().is_some();
     serves_an_ingress || cluster.view::<SharedPortClaims>().0.is_in_use()
 }
 
@@ -72,7 +73,7 @@ pub fn has_port_alone(cluster: &Cluster) -> bool {
 /// conflict would leave the Gateway's Service without any address.
 ///
 /// Returns `true` if the port is needed but taken.
-pub fn open_port(
+pub fn add_port_80_unless_taken(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
     gateway_service: &GatewayService<'_>,
@@ -202,7 +203,8 @@ fn challenge_proxy(
         }
         Ok(acme::Frontend::Ingress)
     } else if gateway_service.node_port(HTTP).is_some() {
-        // The Gateway's own Service has port 80, for a listener or through `open_port`.
+        // The Gateway's own Service has port 80, for a listener or through
+        // `add_port_80_unless_taken`.
         Ok(acme::Frontend::Gateway(gateway.meta.uid.to_string()))
     } else if uses_node_addresses() && ingress_proxy_has_port(cluster) {
         // The Gateway has no port 80, but the Ingress proxy listens there on the same addresses.

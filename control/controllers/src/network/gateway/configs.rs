@@ -179,7 +179,7 @@ pub fn digest(text: &str) -> String {
 }
 
 /// The name of the ConfigMap for a key: `shop/HTTPRoute/web` gives `httproute.shop.web`.
-pub fn name_of(key: &ObjectName) -> ObjectName {
+pub fn config_map_name(key: &ObjectName) -> ObjectName {
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
     let prefix = format!("{}.{}", kind.to_ascii_lowercase(), key.namespace);
     let readable = format!("{prefix}.{name}");
@@ -197,7 +197,7 @@ pub fn name_of(key: &ObjectName) -> ObjectName {
 /// The config is too large, or would exceed its namespace's budget.
 pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(), Problem> {
     let json_len = serde_json::to_string(config).unwrap_or_default().len();
-    let name = name_of(key);
+    let name = config_map_name(key);
     let entry = cluster
         .entry(&<ConfigMap as caravel_api::Kind>::resource_type().key(NAMESPACE, &name.name));
     let budget_key = BudgetKey {
@@ -266,7 +266,7 @@ pub fn publish(
     key: &ObjectName,
     config: Option<(&Config, &Record)>,
 ) -> Result<Option<Action>, Undecodable> {
-    let name = name_of(key);
+    let name = config_map_name(key);
     let stored = cluster.get::<ConfigMap>(&name)?;
     // A ConfigMap without this controller's label is not deleted.
     let has_own_label = |config_map: &&ConfigMap| {

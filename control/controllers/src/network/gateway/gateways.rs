@@ -3,7 +3,14 @@
 //! nodes' proxies.
 //!
 //! A `Problem` is the reason and the message for a condition. A *refusal* is the problem for which
-//! a Gateway or a listener is not accepted.
+//! a Gateway or a listener is not accepted. The Gateway's conditions report these problems:
+//!
+//! ```text
+//! Accepted: False                 the Gateway is refused, for its spec or for its size
+//! Programmed: False               the Gateway is refused, or its Service has a problem
+//! ResolvedRefs: False             the client certificate for the backends cannot be used
+//! caravel.io/HostConflict: True   an Ingress serves one of the Gateway's hostnames instead
+//! ```
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,17 +76,17 @@ pub fn reconcile(
         Err(_) => None,
     };
     let mut config = build_config(&gateway, &listeners, &service, valid_client_certificate);
-    // If ACME's HTTP-01 challenges need port 80, it is added to the config, unless another Service
-    // or the Ingress proxy has that port.
-    let is_port_80_taken = acme::open_port(cluster, &gateway, &service, context, &mut config);
+    // ACME's HTTP-01 challenges may need port 80. The call returns true if they do, but another
+    // Service or the Ingress proxy has that port.
+    let is_port_80_taken =
+        acme::add_port_80_unless_taken(cluster, &gateway, &service, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
     // On the nodes' ports 80 and 443, the Gateway competes with Ingresses for hostnames.
-    // `host_conflict` is a condition that names the hostnames that Ingresses serve instead.
     let shared_ports_and_hosts = sharing::of_gateway(cluster, &service, &config);
     let host_conflict = sharing::conflict(cluster, &shared_ports_and_hosts);
     let config = Config::Gateway(config);
     // Step 3: check the spec, and then the size of the config.
-    let mut refusal = check_spec(&gateway.spec, &listeners);
+    let mut refusal = refusal_for_spec(&gateway.spec, &listeners);
     if refusal.is_none() {
         // The config is refused if it is too large, or exceeds its namespace's size budget.
         refusal = configs::admit(cluster, &key, &config).err();
@@ -89,14 +96,14 @@ pub fn reconcile(
             plan.again(time::after(context.now, configs::RETRY_SECONDS));
         }
     }
-    // `Programmed` is False if the Gateway is refused, or else if its Service has a problem.
-    let invalid = refusal
+    // `Programmed` repeats a refusal's message, but with the reason `Invalid`.
+    let refusal_as_invalid = refusal
         .as_ref()
         .map(|refusal| problem("Invalid", &refusal.message));
-    let not_programmed = invalid.or_else(|| service.problem(&ports, context));
+    let why_not_programmed = refusal_as_invalid.or_else(|| service.problem(&ports, context));
     let mut conditions = vec![
-        accepted(refusal.as_ref(), &listeners),
-        Condition::true_unless("Programmed", not_programmed.as_ref()),
+        accepted_condition(refusal.as_ref(), &listeners),
+        Condition::true_unless("Programmed", why_not_programmed.as_ref()),
     ];
     if client_certificate_ref.is_some() {
         let unresolved = client_certificate.as_ref().err();
@@ -110,7 +117,7 @@ pub fn reconcile(
             &gateway,
             listener,
             &published,
-            not_programmed.as_ref(),
+            why_not_programmed.as_ref(),
             context,
         )
     };
@@ -136,42 +143,11 @@ pub fn reconcile(
     Ok(plan)
 }
 
-/// The reason why the whole Gateway is not accepted, if any.
-fn check_spec(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
-    let is_supported =
-        |address: &spec::TypedValue| matches!(address.r#type.as_str(), "" | "IPAddress");
-    if gateway.infrastructure.parameters_ref.is_some() {
-        Some(problem(
-            "InvalidParameters",
-            "this controller takes no parameters",
-        ))
-    } else if !gateway.addresses.iter().all(is_supported) {
-        Some(problem(
-            "UnsupportedAddress",
-            "only the type IPAddress is supported",
-        ))
-    } else if listeners.iter().all(|listener| listener.refusal.is_some()) {
-        Some(problem("ListenersNotValid", "no listener is accepted"))
-    } else {
-        None
-    }
-}
-
-fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition {
-    let refused = listeners
-        .iter()
-        .filter(|listener| listener.refusal.is_some());
-    let names = Vec::from_iter(refused.map(|listener| listener.spec.name.as_str()));
-    if refusal.is_some() || names.is_empty() {
-        return Condition::true_unless("Accepted", refusal);
-    }
-    let why = format!("these listeners are not accepted: {}", names.join(", "));
-    // The condition is True, but its reason and message report the refused listeners.
-    Condition::true_because("Accepted", &problem("ListenersNotValid", why))
-}
-
-/// Groups the listeners by port. Listeners with a conflict or an unsupported protocol are left out.
-/// Any other listener that has failed is included, but without certificates.
+/// Builds the config, in which the listeners are grouped by port.
+///
+/// A listener is left out if it conflicts with another listener on its port, or if its protocol is
+/// not supported. A listener that cannot serve for any other reason is included without
+/// certificates.
 fn build_config(
     gateway: &Object<spec::Gateway>,
     listeners: &[Listener<'_>],
@@ -195,7 +171,7 @@ fn build_config(
             port.client_ca.clone_from(&listener.client_ca);
         }
         let mut certificates = Vec::new();
-        if listener.failure().is_none() {
+        if listener.why_not_serving().is_none() {
             certificates.extend(listener.certificates.iter().cloned());
         }
         port.listeners.push(config::Listener {
@@ -213,17 +189,51 @@ fn build_config(
     }
 }
 
+/// The reason why the whole Gateway is not accepted, if any.
+fn refusal_for_spec(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
+    let is_supported =
+        |address: &spec::TypedValue| matches!(address.r#type.as_str(), "" | "IPAddress");
+    if gateway.infrastructure.parameters_ref.is_some() {
+        Some(problem(
+            "InvalidParameters",
+            "this controller takes no parameters",
+        ))
+    } else if !gateway.addresses.iter().all(is_supported) {
+        Some(problem(
+            "UnsupportedAddress",
+            "only the type IPAddress is supported",
+        ))
+    } else if listeners.iter().all(|listener| listener.refusal.is_some()) {
+        Some(problem("ListenersNotValid", "no listener is accepted"))
+    } else {
+        None
+    }
+}
+
+fn accepted_condition(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition {
+    let refused = listeners
+        .iter()
+        .filter(|listener| listener.refusal.is_some());
+    let names = Vec::from_iter(refused.map(|listener| listener.spec.name.as_str()));
+    if refusal.is_some() || names.is_empty() {
+        return Condition::true_unless("Accepted", refusal);
+    }
+    let why = format!("these listeners are not accepted: {}", names.join(", "));
+    // The condition is True, but its reason and message report the refused listeners.
+    Condition::true_because("Accepted", &problem("ListenersNotValid", why))
+}
+
 fn listener_status(
     gateway: &Object<spec::Gateway>,
     listener: &Listener<'_>,
     published: &PublishedConfigs,
-    not_programmed: Option<&Problem>,
+    why_not_programmed: Option<&Problem>,
     context: &ReconcileContext<'_>,
 ) -> Value {
     let name = listener.spec.name.as_str();
     let old = condition::items(&gateway.status()["listeners"]).find(|old| old["name"] == name);
     let old = old.unwrap_or(&Value::Null);
-    let conditions = listener.conditions(not_programmed);
+    let conditions = listener.conditions(why_not_programmed);
     let kind = |kind: Kind| json!({"group": GROUP, "kind": kind.name()});
     json!({
         "name": name,

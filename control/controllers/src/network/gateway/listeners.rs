@@ -156,7 +156,7 @@ impl<'a> Listener<'a> {
     }
 
     /// The reason why the listener serves nothing, if any.
-    pub fn failure(&self) -> Option<&Problem> {
+    pub fn why_not_serving(&self) -> Option<&Problem> {
         let needs_certificate = matches!(self.spec.mode(), Some(Mode::Https | Mode::Terminate));
         let is_unusable =
             needs_certificate && self.certificates.is_empty() || self.spec.kinds().is_empty();
@@ -172,7 +172,7 @@ impl<'a> Listener<'a> {
     /// The listener's conditions. `pending` is the reason why the whole Gateway is not programmed, if any.
     pub fn conditions(&self, pending: Option<&Problem>) -> Vec<Condition> {
         let invalid = self
-            .failure()
+            .why_not_serving()
             .map(|failure| problem("Invalid", &failure.message));
         let pending = pending.map(|pending| problem("Pending", &pending.message));
         let mut conditions = vec![

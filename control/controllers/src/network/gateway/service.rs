@@ -165,7 +165,7 @@ impl<'a> GatewayService<'a> {
     }
 
     /// Which of the ports 80 and 443 the Service has on the nodes' addresses, shared or not.
-    pub fn held_ports(&self) -> BTreeSet<Port> {
+    pub fn exclusive_or_shared_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref();
         service.map(shared_ports::held).unwrap_or_default()
     }
@@ -180,12 +180,12 @@ impl<'a> GatewayService<'a> {
     }
 
     /// Whether the Service uses port 80 or 443 on the nodes' addresses without sharing it.
-    pub fn has_port_alone(&self) -> bool {
+    pub fn has_exclusive_port(&self) -> bool {
         let Some(service) = self.service.as_deref() else {
             return false;
         };
         let exclusive_ports = balancer::exclusive_ports(service);
-        !exclusive_ports.is_disjoint(&self.held_ports())
+        !exclusive_ports.is_disjoint(&self.exclusive_or_shared_ports())
     }
 
     /// Whether the listeners fit the proxy's own ports, of which 80 is plain HTTP and 443 is TLS.

@@ -1,11 +1,5 @@
-//! Computes the hosts that a Gateway or route asks for on the nodes' ports 80 and 443, which are
-//! shared with Ingresses.
-//!
-//! Each such hostname is a *claim*. The earliest claim gets the whole host. Claims are ordered by
-//! their *rank*, which is usually the store's revision when the claim was made (see `new_rank`).
-//!
-//! Each Gateway and route has a ConfigMap that the proxies read, and its claims are stored there as
-//! a `Record`. `SharedPortClaims` indexes all stored claims.
+//! Computes the hosts that a Gateway or route *claims* on the nodes' ports 80 and 443, where it
+//! competes with Ingresses. The earliest claim gets the whole host:
 //!
 //! ```text
 //! revision 10   an Ingress in namespace a names shop.test
@@ -13,12 +7,23 @@
 //!               -> the Ingress keeps the host, and the route gets the condition
 //!                  caravel.io/HostConflict
 //! ```
+//!
+//! Claims are ordered by their *rank*, and the lowest wins. The rank is usually the store's
+//! revision when the claim was made (see `new_rank`).
+//!
+//! A Gateway has such a port either *exclusively*, or *shared* with the Ingresses. Claims are made
+//! in both cases, because an exclusive port may become shared later.
+//!
+//! Each Gateway and route has a ConfigMap that the proxies read. A `Record` in it stores the claims
+//! with their ranks, and a Gateway's shared ports. `SharedPortClaims` indexes all stored records.
 
 use caravel_api::ObjectName;
 use caravel_gateway::{config, hostname};
 use caravel_ingress_rules::Rules;
 use caravel_ingress_rules::claims::Rank;
-use caravel_ingress_rules::shared_ports::{FIRST, KEY, Owner, Record, YIELDING};
+use caravel_ingress_rules::shared_ports::{
+    FIRST as FIRST_RANK, KEY as RECORD_KEY, Owner, Record, YIELDING,
+};
 use caravel_net::Port;
 use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -47,15 +52,15 @@ pub fn of_gateway(
     gateway: &config::Gateway,
 ) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
-    // `held` has those of the nodes' ports 80 and 443 that the Gateway's Service uses. `shared` has
-    // the ones that it shares with Ingresses.
-    let (held, shared) = (service.held_ports(), service.shared_ports());
+    let (exclusive_or_shared, shared) =
+        (service.exclusive_or_shared_ports(), service.shared_ports());
     let mut record = Record::default();
     for port in &gateway.ports {
         if shared.contains(&Port::tcp(port.port)) {
+            // The node port tells the proxies which Gateway shares this port.
             record.ports.insert(port.port, port.node_port);
         }
-        if held.contains(&Port::tcp(port.port)) {
+        if exclusive_or_shared.contains(&Port::tcp(port.port)) {
             let hostnames = port.listeners.iter().map(|listener| &listener.hostname);
             let is_exact = |name: &str| !name.is_empty() && !name.starts_with('*');
             for name in hostnames.filter(|name| is_exact(name) || port.client_ca.is_some()) {
@@ -95,9 +100,9 @@ pub fn of_route(
             continue;
         };
         let service = GatewayService::observe(cluster, &gateway)?;
-        let held = service.held_ports();
+        let exclusive_or_shared = service.exclusive_or_shared_ports();
         let listeners = gateway.spec.listeners.iter().filter(|listener| {
-            held.contains(&Port::tcp(listener.port))
+            exclusive_or_shared.contains(&Port::tcp(listener.port))
                 && parents
                     .iter()
                     .any(|parent| parent.listener == listener.name)
@@ -118,98 +123,10 @@ pub fn of_route(
 /// Restricts the claims of a route that is not accepted to the hosts that it already had.
 pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
     let records = cluster.view::<SharedPortClaims>();
-    let stored = records.0.get(&configs::name_of(key).name);
+    let stored = records.0.get(&configs::config_map_name(key).name);
     record
         .hosts
         .retain(|name, _| stored.is_some_and(|stored| stored.hosts.contains_key(name)));
-}
-
-/// Adds a claim for the hostname `name` to `record`. If the object `key` already has a stored claim
-/// for that hostname, the rank is kept.
-fn add_claim(
-    cluster: &Cluster,
-    key: &ObjectName,
-    name: &str,
-    service: &GatewayService<'_>,
-    record: &mut Record,
-) {
-    let is_valid = name.len() <= configs::MAX_HOSTNAME_LENGTH && !name.starts_with('.');
-    if is_valid && record.hosts.len() < MAX_HOSTNAMES && !record.hosts.contains_key(name) {
-        let records = cluster.view::<SharedPortClaims>();
-        let stored = records.0.get(&configs::name_of(key).name);
-        let kept = stored.and_then(|stored| stored.hosts.get(name).copied());
-        let rank = kept.unwrap_or_else(|| new_rank(cluster, key, name, service));
-        record.hosts.insert(name.to_owned(), rank);
-    }
-}
-
-/// The rank of a new claim. If its namespace already has the host, the claim inherits the earlier
-/// rank, so that a site can move from an Ingress or a route to another route. The claim never takes
-/// a host that another namespace's Ingress serves.
-fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewayService<'_>) -> u64 {
-    let records = cluster.view::<SharedPortClaims>();
-    let ingress_routes = cluster.view::<IngressRoutes>();
-    let mut claims = records.0.claims(name);
-    // This is the earliest claim to the hostname by a Gateway or route of the same namespace. Its
-    // field `revision` holds its rank.
-    let same_namespace_claim = claims.find(|claim| claim.source.namespace == key.namespace);
-    let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
-    let next_revision = cluster.revision().0 + 1;
-    let wildcard_suffix = name.strip_prefix('*');
-    let ingress_claim = ingress_routes.0.host_claim(name);
-    let own_rank = match (wildcard_suffix, ingress_claim) {
-        // The Gateway has had the port to itself since release 0.4.0. It must not lose a host when
-        // the port becomes shared, so the claim gets the best rank.
-        _ if service.has_port_alone() && predates_records(cluster, key) => FIRST,
-        // A wildcard must not reserve a top-level domain, as `*.com` would, or a domain that other
-        // tenants use. `YIELDING` is a huge offset, which ranks the wildcard behind every Ingress
-        // that names a matching host.
-        (Some(suffix), _) if is_top_level(suffix) => YIELDING + next_revision,
-        (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => {
-            YIELDING + next_revision
-        }
-        // An Ingress of the same namespace has this host, so the claim inherits its rank.
-        (None, Some((rank, owner))) if owner == key.namespace => match rank {
-            Rank::Revision(revision) => revision,
-            // An earlier release ranked this Ingress by its creation time, which precedes every
-            // revision.
-            Rank::Created(_) => FIRST,
-        },
-        _ => next_revision,
-    };
-    same_namespace_claim.map_or(own_rank, |claim| claim.revision.min(own_rank))
-}
-
-/// Whether release 0.4.0 wrote the object's ConfigMap, which then has no `Record`. In that release,
-/// a Gateway could get the port only if no Ingress existed yet, so the claims of such an object
-/// come first.
-fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
-    let stored = cluster.get::<ConfigMap>(&configs::name_of(key));
-    let Ok(Some(config_map)) = stored else {
-        return false;
-    };
-    config_map
-        .data
-        .as_ref()
-        .is_none_or(|data| !data.contains_key(KEY))
-}
-
-/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not
-/// take such a domain from the other tenants.
-fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
-    fn reversed(host: &str) -> String {
-        host.chars().rev().collect()
-    }
-    // Reversing turns a suffix into a prefix, so the hosts below a domain form one index range.
-    static BY_REVERSED_HOST: Index<Ingress> = Index::new(|ingress| {
-        let rules = Rules::of(ingress);
-        rules.iter().flat_map(Rules::hosts).map(reversed).collect()
-    });
-    let start = reversed(suffix);
-    // `~` sorts after every character of a hostname.
-    let end = format!("{start}~");
-    let mut below = cluster.lookup_range(&BY_REVERSED_HOST, start.as_str()..end.as_str());
-    below.any(|entry| entry.meta.namespace != namespace)
 }
 
 /// Returns a condition that lists the hostnames in `record` that were lost to Ingresses, or `None`
@@ -230,4 +147,93 @@ pub fn conflict(cluster: &Cluster, record: &Record) -> Option<Condition> {
     );
     let cause = problem("ServedByIngress", why);
     (!lost.is_empty()).then(|| Condition::true_because("caravel.io/HostConflict", &cause))
+}
+
+/// Adds a claim for `host` to `record`. If the Gateway or route `key` already has a stored claim
+/// for that host, the rank is kept.
+fn add_claim(
+    cluster: &Cluster,
+    key: &ObjectName,
+    host: &str,
+    service: &GatewayService<'_>,
+    record: &mut Record,
+) {
+    let is_valid = host.len() <= configs::MAX_HOSTNAME_LENGTH && !host.starts_with('.');
+    if is_valid && record.hosts.len() < MAX_HOSTNAMES && !record.hosts.contains_key(host) {
+        let records = cluster.view::<SharedPortClaims>();
+        let stored = records.0.get(&configs::config_map_name(key).name);
+        let stored_rank = stored.and_then(|stored| stored.hosts.get(host).copied());
+        let rank = stored_rank.unwrap_or_else(|| new_rank(cluster, key, host, service));
+        record.hosts.insert(host.to_owned(), rank);
+    }
+}
+
+/// The rank of a new claim. If its namespace already has the host, the claim inherits the earlier
+/// rank, so that a site can move from an Ingress or a route to another route.
+fn new_rank(cluster: &Cluster, key: &ObjectName, host: &str, service: &GatewayService<'_>) -> u64 {
+    let records = cluster.view::<SharedPortClaims>();
+    let ingress_routes = cluster.view::<IngressRoutes>();
+    let mut claims = records.0.claims(host);
+    // The earliest claim to the host by a Gateway or route of the same namespace.
+    let same_namespace_claim = claims.find(|claim| claim.source.namespace == key.namespace);
+    let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
+    let next_revision = cluster.revision().0 + 1;
+    let wildcard_suffix = host.strip_prefix('*');
+    let ingress_claim = ingress_routes.0.host_claim(host);
+    let rank_by_itself = match (wildcard_suffix, ingress_claim) {
+        // The Gateway has had the port to itself since release 0.4.0. It must not lose a host when
+        // the port becomes shared, so the claim gets the best rank.
+        _ if service.has_exclusive_port() && predates_records(cluster, key) => FIRST_RANK,
+        // A wildcard must not reserve a top-level domain, as `*.com` would, or a domain that other
+        // tenants use. `YIELDING` is a huge offset, which ranks the wildcard behind every Ingress
+        // that names a matching host.
+        (Some(suffix), _) if is_top_level(suffix) => YIELDING + next_revision,
+        (Some(suffix), _) if is_used_by_other_namespace(cluster, suffix, &key.namespace) => {
+            YIELDING + next_revision
+        }
+        // An Ingress of the same namespace has this host, so the claim inherits its rank.
+        (None, Some((rank, owner))) if owner == key.namespace => match rank {
+            Rank::Revision(revision) => revision,
+            // An earlier release ranked this Ingress by its creation time, which precedes every
+            // revision.
+            Rank::Created(_) => FIRST_RANK,
+        },
+        // Any other claim ranks behind the existing ones, so it takes no host that another
+        // namespace's Ingress serves.
+        _ => next_revision,
+    };
+    // A claim stores its rank in the field `revision`.
+    same_namespace_claim.map_or(rank_by_itself, |claim| claim.revision.min(rank_by_itself))
+}
+
+/// Whether release 0.4.0 wrote the object's ConfigMap, which then has no `Record`. In that release,
+/// a Gateway could get the port only if no Ingress existed yet, so the claims of such an object
+/// come first.
+fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
+    let stored = cluster.get::<ConfigMap>(&configs::config_map_name(key));
+    let Ok(Some(config_map)) = stored else {
+        return false;
+    };
+    config_map
+        .data
+        .as_ref()
+        .is_none_or(|data| !data.contains_key(RECORD_KEY))
+}
+
+/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not
+/// take such a domain from the other tenants.
+fn is_used_by_other_namespace(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
+    fn reversed(host: &str) -> String {
+        host.chars().rev().collect()
+    }
+    // Reversing turns a suffix into a prefix, so the hosts below a domain form one index range.
+    static BY_REVERSED_HOST: Index<Ingress> = Index::new(|ingress| {
+        let rules = Rules::of(ingress);
+        rules.iter().flat_map(Rules::hosts).map(reversed).collect()
+    });
+    let start = reversed(suffix);
+    // `~` sorts after every character of a hostname.
+    let end = format!("{start}~");
+    let mut below = cluster.lookup_range(&BY_REVERSED_HOST, start.as_str()..end.as_str());
+    below.any(|entry| entry.meta.namespace != namespace)
 }

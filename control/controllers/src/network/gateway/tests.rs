@@ -439,12 +439,12 @@ async fn a_host_belongs_to_the_object_that_named_it_first_and_not_to_the_oldest(
         let listeners = Value::from_iter(hostnames.iter().map(listener));
         let spec = json!({"gatewayClassName": "caravel", "listeners": listeners});
         world.put(gateway, json!({"spec": spec})).await;
-        let first = super::claims::first(&world.store.snapshot().into(), "bank.example");
+        let first = super::claims::earliest_claim(&world.store.snapshot().into(), "bank.example");
         let owner = first.as_ref().map(|(_, namespaces)| namespaces[0].as_str());
         assert_eq!(owner, expected, "{gateway} {hostnames:?}");
     }
     world.route("a.test", json!([{}])).await;
-    let first = super::claims::first(&world.store.snapshot().into(), "a.test");
+    let first = super::claims::earliest_claim(&world.store.snapshot().into(), "a.test");
     // A route's claim is held by both its Gateway's namespace and its own.
     assert_eq!(first.unwrap().1, ["infra", "shop"]);
 }

@@ -42,7 +42,7 @@ pub(super) fn has_assigned(service: &Service) -> bool {
 
 /// Whether a third controller, which is neither MetalLB nor the built-in load balancer, wrote the
 /// Service's addresses. MetalLB's annotation is then a leftover.
-pub(super) fn has_successor(service: &Entry) -> bool {
+pub(super) fn has_third_party_addresses(service: &Entry) -> bool {
     let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
     let entries = object["metadata"]["managedFields"].as_array();
     entries.into_iter().flatten().any(|entry| {

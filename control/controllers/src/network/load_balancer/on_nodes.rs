@@ -3,9 +3,12 @@
 //! does no I/O.
 //!
 //! A Service gets a port in one of two ways:
-//! - *translated*: nodes forward the port to the Service's endpoints with NAT. This is usual.
+//!
+//! - *exclusive*: nodes forward the port to the Service's endpoints with NAT. This is usual.
 //! - *shared*: the built-in Ingress proxy serves both a Gateway's Service and the Ingresses on the
 //!   port. This is only for ports 80 and 443, which belong to that proxy while an Ingress exists.
+//!
+//! A port that changes from exclusive to shared is both for a few seconds (see [`hand_over`]).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,7 +25,7 @@ use crate::settings::LoadBalancer;
 
 /// The maximum number of nodes in one Service's status.
 const MAX_NODES: usize = 32;
-/// When a translated port becomes shared, its NAT stays this long, so that the proxies can prepare.
+/// When an exclusive port becomes shared, its NAT stays this long, so that the proxies can prepare.
 const HANDOVER_SECONDS: i64 = 5;
 const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
 
@@ -41,6 +44,7 @@ pub(super) fn assign(
 ) -> Vec<Outcome> {
     let usable = Vec::from_iter(nodes.iter().copied().filter(|node| node.is_usable));
     let mut assigned = AssignedPorts::default();
+    // The first pass.
     let mut kept_by_request = Vec::new();
     for request in requests {
         kept_by_request.push(assigned.keep_listed_ports(config, request));
@@ -51,8 +55,10 @@ pub(super) fn assign(
     // The proxy of an earlier release cannot share ports, so every node must support it.
     let proxy_accepts_gateways = proxy_has_ports && usable.iter().all(|node| node.shares_ports);
     let mut outcomes = Vec::new();
+    // The second pass.
     for (request, kept) in requests.iter().zip(kept_by_request) {
-        // The proxy offers a Gateway's Service its ports 80 and 443, if they are not shared yet.
+        // `shareable` has the ports 80 and 443 that a Gateway's Service wants. The proxy offers
+        // those that no Service shares yet.
         let offered_by_proxy = if proxy_accepts_gateways {
             &request.shareable - &assigned.shared
         } else {
@@ -60,24 +66,23 @@ pub(super) fn assign(
         };
         let mut missing_ports = request.ports.iter().filter(|port| !kept.contains(port));
         let conflict = missing_ports.find_map(|port| {
-            // A port of the proxy is a conflict, unless the proxy offers it.
-            let is_for_ingresses =
+            let is_reserved_for_proxy =
                 proxy_has_ports && INGRESS_PORTS.contains(port) && !offered_by_proxy.contains(port);
-            assigned.conflict(config, request, *port, is_for_ingresses)
+            assigned.conflict(config, request, *port, is_reserved_for_proxy)
         });
         let mut outcome = match conflict {
             Some(why) => Outcome::pending(Mode::Nodes, "PortInUse", why),
             None => choose_addresses(request, &usable),
         };
         // A Service keeps its old ports in any case, but gets new ones only with an address.
-        outcome.translated = kept.translated;
+        outcome.exclusive = kept.exclusive;
         outcome.shared = kept.shared;
         if !outcome.addresses.is_empty() {
             assigned.shared.extend(offered_by_proxy.iter().copied());
             outcome.shared.extend(offered_by_proxy);
-            outcome.translated.extend(&request.ports - &outcome.shared);
+            outcome.exclusive.extend(&request.ports - &outcome.shared);
         }
-        assigned.add_translated(request, &outcome.translated);
+        assigned.add_exclusive(request, &outcome.exclusive);
         outcomes.push(outcome);
     }
     outcomes
@@ -85,20 +90,20 @@ pub(super) fn assign(
 
 /// The ports that one Service keeps from its status.
 struct KeptPorts {
-    translated: BTreeSet<Port>,
+    exclusive: BTreeSet<Port>,
     shared: BTreeSet<Port>,
 }
 
 impl KeptPorts {
     fn contains(&self, port: &Port) -> bool {
-        self.translated.contains(port) || self.shared.contains(port)
+        self.exclusive.contains(port) || self.shared.contains(port)
     }
 }
 
 /// The ports that all Services have been given so far.
 #[derive(Default)]
 struct AssignedPorts {
-    translated: BTreeSet<(Family, Port)>,
+    exclusive: BTreeSet<(Family, Port)>,
     /// Shared ports are not tracked by IP family, because the proxy does not distinguish families.
     shared: BTreeSet<Port>,
 }
@@ -107,15 +112,16 @@ impl AssignedPorts {
     /// Gives a Service the ports that its status lists and that it still wants, unless an older
     /// Service has them.
     fn keep_listed_ports(&mut self, config: &LoadBalancer, request: &Request) -> KeptPorts {
-        let mut translated = &exclusive_ports(&request.service) & &request.ports;
-        translated.retain(|port| {
-            reserved_for(config, request, *port).is_none() && !self.is_translated(request, *port)
+        let mut exclusive = &exclusive_ports(&request.service) & &request.ports;
+        exclusive.retain(|port| {
+            reserved_for(config, request, *port).is_none()
+                && !self.is_taken_exclusively(request, *port)
         });
         let mut shared = &balancer::shared_ports(&request.service) & &request.shareable;
         shared.retain(|port| !self.shared.contains(port));
-        self.add_translated(request, &translated);
+        self.add_exclusive(request, &exclusive);
         self.shared.extend(shared.iter().copied());
-        KeptPorts { translated, shared }
+        KeptPorts { exclusive, shared }
     }
 
     /// Returns a warning if the Service cannot get `port`, which it does not have yet.
@@ -124,15 +130,15 @@ impl AssignedPorts {
         config: &LoadBalancer,
         request: &Request,
         port: Port,
-        is_for_ingresses: bool,
+        is_reserved_for_proxy: bool,
     ) -> Option<String> {
         let user = if let Some(purpose) = reserved_for(config, request, port) {
             purpose
         } else if self.shared.contains(&port) {
             "the built-in Ingress controller and a Gateway"
-        } else if is_for_ingresses {
+        } else if is_reserved_for_proxy {
             "the built-in Ingress controller"
-        } else if self.is_translated(request, port) {
+        } else if self.is_taken_exclusively(request, port) {
             "another Service"
         } else {
             return None;
@@ -142,35 +148,35 @@ impl AssignedPorts {
         ))
     }
 
-    /// Whether `port` is already translated in one of the request's IP families.
-    fn is_translated(&self, request: &Request, port: Port) -> bool {
+    /// Whether `port` is already exclusive to a Service in one of the request's IP families.
+    fn is_taken_exclusively(&self, request: &Request, port: Port) -> bool {
         let mut families = request.families.iter();
-        families.any(|family| self.translated.contains(&(*family, port)))
+        families.any(|family| self.exclusive.contains(&(*family, port)))
     }
 
-    fn add_translated(&mut self, request: &Request, ports: &BTreeSet<Port>) {
+    fn add_exclusive(&mut self, request: &Request, ports: &BTreeSet<Port>) {
         for port in ports {
             for family in &request.families {
-                self.translated.insert((*family, *port));
+                self.exclusive.insert((*family, *port));
             }
         }
     }
 }
 
-/// Stops translating the ports that have become shared, once [`HANDOVER_SECONDS`] have passed.
+/// Ends the exclusive use of ports that have become shared, once [`HANDOVER_SECONDS`] have passed.
 /// Until then, returns the time at which the handover ends.
 ///
 /// ```text
-///        a Gateway has port 80 alone     translated: 80     shared: none
-/// 0 s    the first Ingress is created    translated: 80     shared: 80
-/// 5 s    the handover ends               translated: none   shared: 80
+///        a Gateway has port 80 alone     exclusive: 80     shared: none
+/// 0 s    the first Ingress is created    exclusive: 80     shared: 80
+/// 5 s    the handover ends               exclusive: none   shared: 80
 /// ```
 pub(super) fn hand_over(
     request: &Request,
     outcome: &mut Outcome,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    if outcome.translated.is_disjoint(&outcome.shared) {
+    if outcome.exclusive.is_disjoint(&outcome.shared) {
         return None;
     }
     // The handover begins when the shared ports are written to the Service's status condition.
@@ -183,7 +189,7 @@ pub(super) fn hand_over(
     if now < end {
         return Some(end);
     }
-    outcome.translated = &outcome.translated - &outcome.shared;
+    outcome.exclusive = &outcome.exclusive - &outcome.shared;
     None
 }
 
@@ -216,7 +222,7 @@ fn choose_addresses(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         Ok(requested) if request.is_at_ingress_address => Outcome {
             mode: Mode::Nodes,
             addresses: requested.clone(),
-            translated: BTreeSet::new(),
+            exclusive: BTreeSet::new(),
             shared: BTreeSet::new(),
             problem: None,
         },
@@ -275,7 +281,7 @@ fn choose_node_addresses(
     Outcome {
         mode: Mode::Nodes,
         addresses,
-        translated: BTreeSet::new(),
+        exclusive: BTreeSet::new(),
         shared: BTreeSet::new(),
         problem,
     }

@@ -126,7 +126,7 @@ impl<'a> Allocator<'a> {
         Outcome {
             mode: Mode::Pool,
             // These two sets of ports are for Services that do not get an address of their own.
-            translated: BTreeSet::new(),
+            exclusive: BTreeSet::new(),
             shared: BTreeSet::new(),
             addresses,
             problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),

@@ -53,7 +53,7 @@ pub(super) struct Outcome {
     pub addresses: Vec<IpAddr>,
     /// The ports that only this Service has on the nodes' addresses. NAT rules translate them to
     /// its endpoints.
-    pub translated: BTreeSet<Port>,
+    pub exclusive: BTreeSet<Port>,
     /// The ports that the Service does share with the Ingresses.
     pub shared: BTreeSet<Port>,
     /// The reason and message of a warning.
@@ -65,7 +65,7 @@ impl Outcome {
         Self {
             mode,
             addresses: Vec::new(),
-            translated: BTreeSet::new(),
+            exclusive: BTreeSet::new(),
             shared: BTreeSet::new(),
             problem: Some((reason, message)),
         }

@@ -1,17 +1,25 @@
 //! Builds the writes that record the load balancer's decision (an `Outcome`) in a Service's status.
+//! [`publish`] writes an outcome, and [`release`] gives a Service up.
 //!
-//! Besides the addresses, the status gets a condition with a message like `Addresses: 192.0.2.1.
-//! Ports: TCP/80.` The message repeats the addresses that this controller wrote. Comparing it with
-//! the status shows whether another controller has replaced the addresses since:
+//! Besides the addresses, the status gets a condition with a message like this:
 //!
 //! ```text
-//! condition   loadBalancer.ingress   meaning
-//! 192.0.2.1   192.0.2.1              unchanged (is_as_written)
-//! 192.0.2.1   192.0.2.7              another controller has taken over (is_foreign)
-//! 192.0.2.1   empty                  another controller has cleared it (contested_until)
+//! Addresses: 192.0.2.1. Shared: TCP/80. Ports: TCP/8443.
 //! ```
 //!
-//! [`publish`] writes an outcome, and [`release`] gives a Service up.
+//! `Shared` lists the ports that the Service *shares* with the Ingresses, and `Ports` lists those
+//! that are *exclusive* to it. `Addresses` repeats the addresses that this controller wrote, and so
+//! reveals what another controller has done since:
+//!
+//! ```text
+//! condition    loadBalancer.ingress   another controller has    the Service is
+//! 192.0.2.10   192.0.2.10             done nothing              ours
+//! 192.0.2.10   empty                  cleared the address       ours, and rewritten after a delay
+//! 192.0.2.10   192.0.2.77             replaced the address      foreign
+//! 192.0.2.10   192.0.2.10             adopted the address       foreign
+//! ```
+//!
+//! An adoption shows only in an annotation that MetalLB adds.
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
@@ -31,124 +39,13 @@ const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// survives the loss of the status, as after a restore.
 const MANAGED: &str = "caravel.io/load-balancer-managed";
 /// The minimum interval between two writes of addresses that another controller keeps clearing.
-const CONTEST_SECONDS: i64 = 10;
+const REWRITE_DELAY_SECONDS: i64 = 10;
 /// The longer interval that applies while MetalLB is installed and the addresses and ports are
 /// unchanged. MetalLB clears the addresses in the status even if it has no address pool. Waiting is
 /// harmless, because the nodes read the addresses from the condition.
-const METALLB_CONTEST_SECONDS: i64 = 300;
-
-/// The first sentence of the condition's message, such as `Addresses: 192.0.2.1, 192.0.2.2.`
-fn address_sentence(ingress: &[LoadBalancerIngress]) -> String {
-    let each = ingress
-        .iter()
-        .filter_map(|point| point.ip.clone().or(point.hostname.clone()));
-    match ingress {
-        [] => "No address.".to_owned(),
-        _ => format!("{ADDRESSES}{}.", Vec::from_iter(each).join(", ")),
-    }
-}
-
-/// Whether the status still has the addresses that this controller last wrote.
-fn is_as_written(service: &Service) -> bool {
-    let sentence = address_sentence(balancer::ingress(service));
-    let rest = balancer::condition(service)
-        .and_then(|condition| condition.message.strip_prefix(&sentence));
-    // The sentence must end there: `Addresses: 192.0.` is a prefix of `Addresses: 192.0.2.1.`
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
-}
-
-pub(super) fn is_managed(service: &Service) -> bool {
-    balancer::condition(service).is_some() || annotation(&service.metadata, MANAGED).is_some()
-}
-
-/// An Event that explains why a new or formerly managed Service is waiting for an address from MetalLB.
-pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Action> {
-    let created = service.metadata.creation_timestamp.as_ref()?.0;
-    let message = format!(
-        "MetalLB has an address pool, so this Service is left to it. For the built-in load balancer, create the Service again with loadBalancerClass: {CLASS}"
-    );
-    let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
-    // `CONTEST_SECONDS` also serves as the age up to which a Service counts as new.
-    let is_new = now < time::after(created, CONTEST_SECONDS);
-    let is_due = (is_new || is_managed(service)) && !is_foreign(service);
-    is_due.then_some(Action::Emit(event))
-}
-
-/// Whether another controller manages the Service's addresses. Either that controller has replaced
-/// the addresses, or MetalLB has adopted the same addresses that this controller wrote.
-pub(super) fn is_foreign(service: &Service) -> bool {
-    !balancer::ingress(service).is_empty() && (!is_as_written(service) || is_of_metallb(service))
-}
-
-/// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
-///
-/// The annotation is ignored for a Service that is served on the nodes' own addresses. By forging
-/// it, a tenant could otherwise keep those addresses and escape the checks of its ports.
-pub(super) fn is_of_metallb(service: &Service) -> bool {
-    let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
-    metallb::has_assigned(service) && !is_on_nodes
-}
-
-/// The time before which a Service whose addresses were cleared is not written again. This avoids a
-/// write loop with the controller that cleared the addresses. Nodes keep serving the addresses
-/// meanwhile.
-pub(super) fn contested_until(
-    service: &Service,
-    outcome: &Outcome,
-    has_metallb_crd: bool,
-) -> Option<Timestamp> {
-    let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
-    // Check whether the status was only cleared, and nothing else has changed. The old addresses
-    // and ports are then read from the condition. `outcome.translated` holds the exclusive ports.
-    let is_unchanged = balancer::ingress(service).is_empty()
-        && balancer::addresses(service).eq(outcome.addresses.iter().copied())
-        && balancer::exclusive_ports(service) == outcome.translated
-        && balancer::shared_ports(service) == outcome.shared;
-    let seconds = if has_metallb_crd && is_unchanged {
-        METALLB_CONTEST_SECONDS
-    } else {
-        CONTEST_SECONDS
-    };
-    Some(time::after(condition.last_transition_time.0, seconds))
-}
-
-/// The Service without this controller's condition, annotation and finalizer.
-fn stripped(service: &Service) -> Service {
-    let mut new = service.clone();
-    if let Some(conditions) = &mut new.status.get_or_insert_default().conditions {
-        conditions.retain(|condition| condition.type_ != CONDITION);
-    }
-    if let Some(annotations) = &mut new.metadata.annotations {
-        annotations.remove(MANAGED);
-    }
-    if let Some(finalizers) = &mut new.metadata.finalizers {
-        finalizers.retain(|finalizer| finalizer != FINALIZER);
-    }
-    new
-}
-
-fn set_addresses(service: &mut Service, ingress: Vec<LoadBalancerIngress>) {
-    let status = service.status.get_or_insert_default();
-    status.load_balancer.get_or_insert_default().ingress = (!ingress.is_empty()).then_some(ingress);
-}
-
-/// Stops managing a Service: removes the condition and the finalizer. It also removes the
-/// addresses, unless another controller has taken them over.
-pub(super) fn release(service: &Service, has_metallb_pool: bool) -> Vec<Action> {
-    if !is_managed(service) {
-        return Vec::new();
-    }
-    // Addresses that another controller wrote always stay. If MetalLB has adopted the addresses
-    // that this controller wrote, they stay only while MetalLB has an address pool.
-    let keeps_addresses = is_foreign(service) && (has_metallb_pool || !is_as_written(service));
-    let mut new = stripped(service);
-    if !keeps_addresses {
-        set_addresses(&mut new, Vec::new());
-    }
-    let (reason, message) = ("DeletedLoadBalancer", "Deleted load balancer");
-    let event = EventRecord::normal(reference(service), IDENTITY, reason, message);
-    vec![Action::update_status(&new), Action::Emit(event)]
-}
+const METALLB_REWRITE_DELAY_SECONDS: i64 = 300;
+/// The age up to which a Service counts as new.
+const NEW_SERVICE_SECONDS: i64 = 10;
 
 /// Returns the status update that records `outcome` and adds the finalizer, followed by its Events.
 /// Returns nothing if the Service is up to date.
@@ -174,10 +71,10 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         .iter()
         .flatten()
         .any(|finalizer| finalizer == FINALIZER);
-    if is_same && has_finalizer && is_as_written(service) {
+    if is_same && has_finalizer && addresses_match_condition(service) {
         return Vec::new();
     }
-    let mut new = stripped(service);
+    let mut new = without_our_marks(service);
     set_addresses(&mut new, ingress);
     let finalizers = new.metadata.finalizers.get_or_insert_default();
     finalizers.push(FINALIZER.to_owned());
@@ -200,9 +97,99 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     actions
 }
 
+/// Stops managing a Service: removes the condition and the finalizer. It also removes the
+/// addresses, unless another controller has taken them over.
+pub(super) fn release(service: &Service, metallb_has_pool: bool) -> Vec<Action> {
+    if !is_managed(service) {
+        return Vec::new();
+    }
+    // Replaced addresses always stay. Adopted ones stay only while MetalLB has an address pool.
+    let keeps_addresses =
+        is_foreign(service) && (metallb_has_pool || !addresses_match_condition(service));
+    let mut new = without_our_marks(service);
+    if !keeps_addresses {
+        set_addresses(&mut new, Vec::new());
+    }
+    let (reason, message) = ("DeletedLoadBalancer", "Deleted load balancer");
+    let event = EventRecord::normal(reference(service), IDENTITY, reason, message);
+    vec![Action::update_status(&new), Action::Emit(event)]
+}
+
+/// Whether the Service has this controller's condition or annotation.
+pub(super) fn is_managed(service: &Service) -> bool {
+    balancer::condition(service).is_some() || annotation(&service.metadata, MANAGED).is_some()
+}
+
+/// Whether another controller has replaced or adopted the Service's addresses.
+pub(super) fn is_foreign(service: &Service) -> bool {
+    !balancer::ingress(service).is_empty()
+        && (!addresses_match_condition(service) || is_assigned_by_metallb(service))
+}
+
+/// Whether the status still has the addresses that this controller last wrote.
+fn addresses_match_condition(service: &Service) -> bool {
+    let sentence = address_sentence(balancer::ingress(service));
+    let rest = balancer::condition(service)
+        .and_then(|condition| condition.message.strip_prefix(&sentence));
+    // The sentence must end there: `Addresses: 192.0.` is a prefix of `Addresses: 192.0.2.1.`
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
+///
+/// The annotation is ignored for a Service that is served on the nodes' own addresses. By forging
+/// it, a tenant could otherwise keep those addresses and escape the checks of its ports.
+pub(super) fn is_assigned_by_metallb(service: &Service) -> bool {
+    let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && addresses_match_condition(service);
+    metallb::has_assigned(service) && !is_on_nodes
+}
+
+/// The time before which a Service whose addresses were cleared is not written again. This avoids a
+/// write loop with the controller that cleared the addresses. Nodes keep serving the addresses
+/// meanwhile.
+pub(super) fn earliest_rewrite(
+    service: &Service,
+    outcome: &Outcome,
+    is_metallb_installed: bool,
+) -> Option<Timestamp> {
+    let condition = balancer::condition(service).filter(|_| !addresses_match_condition(service))?;
+    // Check whether the status was only cleared, and nothing else has changed. The old addresses
+    // and ports are then read from the condition.
+    let is_unchanged = balancer::ingress(service).is_empty()
+        && balancer::addresses(service).eq(outcome.addresses.iter().copied())
+        && balancer::exclusive_ports(service) == outcome.exclusive
+        && balancer::shared_ports(service) == outcome.shared;
+    let seconds = if is_metallb_installed && is_unchanged {
+        METALLB_REWRITE_DELAY_SECONDS
+    } else {
+        REWRITE_DELAY_SECONDS
+    };
+    Some(time::after(condition.last_transition_time.0, seconds))
+}
+
+/// The Service without this controller's condition, annotation and finalizer.
+fn without_our_marks(service: &Service) -> Service {
+    let mut new = service.clone();
+    if let Some(conditions) = &mut new.status.get_or_insert_default().conditions {
+        conditions.retain(|condition| condition.type_ != CONDITION);
+    }
+    if let Some(annotations) = &mut new.metadata.annotations {
+        annotations.remove(MANAGED);
+    }
+    if let Some(finalizers) = &mut new.metadata.finalizers {
+        finalizers.retain(|finalizer| finalizer != FINALIZER);
+    }
+    new
+}
+
+fn set_addresses(service: &mut Service, ingress: Vec<LoadBalancerIngress>) {
+    let status = service.status.get_or_insert_default();
+    status.load_balancer.get_or_insert_default().ingress = (!ingress.is_empty()).then_some(ingress);
+}
+
 fn condition_message(ingress: &[LoadBalancerIngress], outcome: &Outcome) -> String {
     let mut message = address_sentence(ingress);
-    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.translated)] {
+    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.exclusive)] {
         if !ports.is_empty() {
             let ports = Vec::from_iter(ports.iter().map(ToString::to_string));
             message = format!("{message}{label}{}.", ports.join(", "));
@@ -212,6 +199,17 @@ fn condition_message(ingress: &[LoadBalancerIngress], outcome: &Outcome) -> Stri
         message = format!("{message}{WARNING}{why}");
     }
     message
+}
+
+/// The first sentence of the condition's message, such as `Addresses: 192.0.2.1, 192.0.2.2.`
+fn address_sentence(ingress: &[LoadBalancerIngress]) -> String {
+    let each = ingress
+        .iter()
+        .filter_map(|point| point.ip.clone().or(point.hostname.clone()));
+    match ingress {
+        [] => "No address.".to_owned(),
+        _ => format!("{ADDRESSES}{}.", Vec::from_iter(each).join(", ")),
+    }
 }
 
 /// The Event that reports the first addresses, or a switch between a pool's addresses and the
@@ -244,4 +242,16 @@ fn warning_event(service: &Service, outcome: &Outcome) -> Option<EventRecord> {
         reason,
         why,
     ))
+}
+
+/// An Event that explains why a new or formerly managed Service waits for an address from MetalLB.
+pub(super) fn left_to_metallb_event(service: &Service, now: Timestamp) -> Option<Action> {
+    let created = service.metadata.creation_timestamp.as_ref()?.0;
+    let message = format!(
+        "MetalLB has an address pool, so this Service is left to it. For the built-in load balancer, create the Service again with loadBalancerClass: {CLASS}"
+    );
+    let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
+    let is_new = now < time::after(created, NEW_SERVICE_SECONDS);
+    let is_due = (is_new || is_managed(service)) && !is_foreign(service);
+    is_due.then_some(Action::Emit(event))
 }

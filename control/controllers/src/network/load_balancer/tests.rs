@@ -3,20 +3,22 @@
 //! Three nodes always exist: 192.0.2.1, 192.0.2.2 (whose port 81 is in use), and 192.0.2.3 (which
 //! is not ready). Port 22 and the address 192.0.2.9 are reserved.
 //!
-//! An expected result like `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end
-//! in 1 and 2, and that `b` gets only a warning. A Service whose status stays unchanged does not
-//! appear in the result.
+//! An expected result describes the writes. `a: 1 2 b: PortInUse` means that Service `a` gets the
+//! addresses 192.0.2.1 and 192.0.2.2, and that `b` gets only a warning. `a:` alone means that `a`
+//! is written without any address. A Service that is not written does not appear.
 
+use caravel_api::time;
 use caravel_net::Port;
 use serde_json::{Value, json};
 
 use crate::Action;
 use crate::engine::writes::action::Plan;
 use crate::settings::{LoadBalancer, Settings};
-use crate::testing::{cluster, decide};
+use crate::testing::{cluster, decide, now};
 
-/// The *pool* is the range of addresses that the load balancer assigns. Without one, Services get
-/// the nodes' addresses.
+/// The *pool* is the range of addresses that the built-in load balancer assigns.
+const POOL: &str = "192.0.2.10-192.0.2.11";
+/// Without a pool, Services get the nodes' addresses.
 const NO_POOL: &str = "";
 /// In place of a pool, this turns the load balancer off.
 const DISABLED: Option<&str> = None;
@@ -37,19 +39,44 @@ fn service(name: &str, port: u16, extra_spec: Value) -> Value {
     service
 }
 
-/// Makes the Service hold an address. This controller's condition says that it assigned
-/// `in_condition`, and the status lists `in_status`. They differ if another controller has replaced
-/// the address. `reason` is the address's origin: `NodeAddresses` or `PoolAddress`.
-fn holding(mut service: Value, reason: &str, in_condition: &str, in_status: &str) -> Value {
-    let ports = if reason == "NodeAddresses" {
-        " Ports: TCP/80."
-    } else {
-        ""
-    };
+/// Gives the Service this controller's finalizer, and a condition that was written a minute ago.
+fn with_condition(mut service: Value, reason: &str, message: &str) -> Value {
     service["metadata"]["finalizers"] = json!(["service.kubernetes.io/load-balancer-cleanup"]);
-    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": in_status}]}, "conditions": [{"type": "caravel.io/LoadBalancer",
-        "status": "True", "reason": reason, "message": format!("Addresses: {in_condition}.{ports}"), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+    service["status"] = json!({"conditions": [{"type": "caravel.io/LoadBalancer", "status": "True", "reason": reason, "message": message}]});
+    written_seconds_ago(service, 60)
+}
+
+fn written_seconds_ago(mut service: Value, seconds: i64) -> Value {
+    let written = time::rfc3339(time::after(now(), -seconds));
+    service["status"]["conditions"][0]["lastTransitionTime"] = written.into();
     service
+}
+
+/// Sets the address in the status, but not in the condition.
+fn with_status_address(mut service: Value, ip: &str) -> Value {
+    service["status"]["loadBalancer"] = json!({"ingress": [{"ip": ip}]});
+    service
+}
+
+/// Removes the addresses from the status, as another controller may. The condition stays.
+fn with_cleared_addresses(mut service: Value) -> Value {
+    service["status"]["loadBalancer"] = json!({});
+    service
+}
+
+/// The Service after this controller has given it `port` on the node 192.0.2.1.
+fn served_on_node(service: Value, port: u16) -> Value {
+    let message = format!("Addresses: 192.0.2.1. Ports: TCP/{port}.");
+    with_status_address(
+        with_condition(service, "NodeAddresses", &message),
+        "192.0.2.1",
+    )
+}
+
+/// The Service after this controller has given it `ip` from the pool.
+fn served_from_pool(service: Value, ip: &str) -> Value {
+    let message = format!("Addresses: {ip}.");
+    with_status_address(with_condition(service, "PoolAddress", &message), ip)
 }
 
 async fn plan(pool: Option<&str>, objects: &[Value]) -> Plan {
@@ -74,7 +101,7 @@ async fn plan(pool: Option<&str>, objects: &[Value]) -> Plan {
 }
 
 /// Describes each write by the Service's name, the last byte of each address, the value of
-/// MetalLB's annotation, and the reason of a warning.
+/// MetalLB's annotation if the write keeps it, and the reason of a warning.
 async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
     let mut words = Vec::new();
     for action in plan(pool, objects).await.actions {
@@ -88,8 +115,9 @@ async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
                     .flatten()
                     .map(|point| point["ip"].as_str().unwrap());
                 words.extend(ips.map(|ip| ip.replace("192.0.2.", "")));
-                let pool = &object["metadata"]["annotations"][super::metallb::ALLOCATED[0]];
-                words.extend(pool.as_str().map(str::to_owned));
+                let metallb_annotation =
+                    &object["metadata"]["annotations"][super::metallb::ALLOCATED[0]];
+                words.extend(metallb_annotation.as_str().map(str::to_owned));
             }
             Action::Emit(event) if event.warning => words.push(event.reason),
             _ => {}
@@ -103,18 +131,10 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
     let plain = |name, port| service(name, port, json!({}));
     let requesting = |ip: &str| service("a", 80, json!({"loadBalancerIP": ip}));
     let local = || service("a", 80, json!({"externalTrafficPolicy": "Local"}));
-    let held = |name| holding(plain(name, 80), "NodeAddresses", "192.0.2.1", "192.0.2.1");
-    let held_node_port = |node_port: u16| {
+    let served = |name| served_on_node(plain(name, 80), 80);
+    let served_with_node_port = |node_port: u16| {
         let ports = json!({"ports": [{"port": 30000, "nodePort": node_port}]});
-        let mut service = holding(
-            service("a", 30000, ports),
-            "NodeAddresses",
-            "192.0.2.1",
-            "192.0.2.1",
-        );
-        service["status"]["conditions"][0]["message"] =
-            json!("Addresses: 192.0.2.1. Ports: TCP/30000.");
-        service
+        served_on_node(service("a", 30000, ports), 30000)
     };
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"namespace": "ns", "name": "a", "labels": {"kubernetes.io/service-name": "a"}},
@@ -129,16 +149,16 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
         (vec![plain("a", 22)], "a: PortInUse"),
         (vec![plain("a", 30000)], "a: PortInUse"),
         // A port in that range is kept only while it is the Service's own node port.
-        (vec![held_node_port(30000)], "a: 1 2"),
-        (vec![held_node_port(30001)], "a: PortInUse"),
+        (vec![served_with_node_port(30000)], "a: 1 2"),
+        (vec![served_with_node_port(30001)], "a: PortInUse"),
         // The first Service gets a contested port, unless the other one already has it.
         (vec![plain("a", 80), plain("b", 80)], "a: 1 2 b: PortInUse"),
-        (vec![plain("a", 80), held("b")], "a: PortInUse b: 1 2"),
+        (vec![plain("a", 80), served("b")], "a: PortInUse b: 1 2"),
         // An Ingress reserves ports 80 and 443, but takes no port from a Service that has it.
         (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
-        (vec![held("a"), ingress.clone()], "a: 1 2"),
+        (vec![served("a"), ingress.clone()], "a: 1 2"),
         // This Service's condition lists only port 80, so the Service does not have port 443 yet.
-        (vec![holding(plain("a", 443), "NodeAddresses", "192.0.2.1", "192.0.2.1"), ingress], "a: PortInUse"),
+        (vec![served_on_node(plain("a", 443), 80), ingress], "a: PortInUse"),
         // With the policy `Local`, the nodes with an endpoint are listed, or all if none has one.
         (vec![local()], "a: 1 2"),
         (vec![local(), slice], "a: 2"),
@@ -172,7 +192,7 @@ async fn an_address_that_only_excluded_nodes_could_announce_is_reported() {
         on_segment(4, label),
         on_segment(5, json!({})),
     ];
-    let pool = Some("192.0.2.10-192.0.2.11");
+    let pool = Some(POOL);
     assert_eq!(outcome(pool, &objects[..2]).await, "a: 10 NotAnnounced");
     assert_eq!(outcome(pool, &objects).await, "a: 10");
 }
@@ -193,17 +213,17 @@ async fn a_pool_gives_each_service_its_own_address() {
         service["spec"]["selector"] = json!({"app": app});
         service
     };
-    let held = |name, ip| holding(plain(name), "PoolAddress", ip, ip);
-    let mut undecodable = held("b", "192.0.2.10");
+    let served = |name, ip| served_from_pool(plain(name), ip);
+    let mut undecodable = served("b", "192.0.2.10");
     undecodable["spec"]["ports"] = "undecodable".into();
     #[rustfmt::skip] // a table
     let cases = [
         (vec![plain("a"), plain("b"), plain("c")], "a: 10 b: 11 c: PoolExhausted"),
         // An address that another Service has or requests is not handed out.
-        (vec![plain("a"), held("b", "192.0.2.10")], "a: 11"),
+        (vec![plain("a"), served("b", "192.0.2.10")], "a: 11"),
         (vec![plain("a"), undecodable], "a: 11"),
         (vec![plain("a"), requesting("b", 80, 10)], "a: 11 b: 10"),
-        (vec![requesting("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
+        (vec![requesting("a", 80, 10), served("b", "192.0.2.10")], "a: AddressInUse"),
         // Services share a requested address if their ports differ. With the policy `Local`, both
         // need that policy and the same selector.
         (vec![requesting("a", 80, 10), requesting("b", 81, 10), requesting("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
@@ -215,9 +235,9 @@ async fn a_pool_gives_each_service_its_own_address() {
         (vec![requesting("a", 80, 77)], "a: InvalidAddress"),
         (vec![requesting("a", 80, 1)], "a: 1"),
         // An address that is no longer in the pool is replaced.
-        (vec![held("a", "192.0.2.77")], "a: 10"),
+        (vec![served("a", "192.0.2.77")], "a: 10"),
         // `b` moves from 10 to 11, but 10 is not free while the status of `b` still lists it.
-        (vec![plain("a"), holding(requesting("b", 80, 11), "PoolAddress", "192.0.2.10", "192.0.2.10")], "a: PoolExhausted b: 11"),
+        (vec![plain("a"), served_from_pool(requesting("b", 80, 11), "192.0.2.10")], "a: PoolExhausted b: 11"),
     ];
     for (objects, expected) in cases {
         let found = outcome(Some("192.0.2.9-192.0.2.11"), &objects).await;
@@ -229,7 +249,7 @@ async fn a_pool_gives_each_service_its_own_address() {
 async fn services_of_other_controllers_are_left_to_them() {
     let plain = || service("a", 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
-    let held = |ip| holding(plain(), "NodeAddresses", "192.0.2.1", ip);
+    let served = || served_on_node(plain(), 80);
     // A Service that was restored from a backup has the controller's annotation, but no status.
     let mut restored = plain();
     restored["metadata"]["annotations"] = json!({"caravel.io/load-balancer-managed": "true"});
@@ -241,95 +261,100 @@ async fn services_of_other_controllers_are_left_to_them() {
         (Some(NO_POOL), vec![foreign], ""),
         // Another controller has replaced the address. This controller stops managing the Service,
         // and leaves the new address in the status.
-        (Some(NO_POOL), vec![held("192.0.2.17")], "a: 17"),
+        (Some(NO_POOL), vec![with_status_address(served(), "192.0.2.17")], "a: 17"),
         // A disabled load balancer writes only to the Services that it used to manage.
         (DISABLED, vec![plain()], ""),
         (DISABLED, vec![restored], "a:"),
-        (DISABLED, vec![held("192.0.2.1")], "a:"),
+        (DISABLED, vec![served()], "a:"),
     ];
     for (pool, objects, expected) in cases {
         assert_eq!(outcome(pool, &objects).await, expected, "{objects:?}");
     }
 }
 
+/// The CRD whose presence shows that MetalLB is installed.
+fn metallb_crd() -> Value {
+    let names = json!({"plural": "ipaddresspools", "singular": "ipaddresspool", "kind": "IPAddressPool", "listKind": "IPAddressPoolList"});
+    json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": super::metallb::POOL_CRD},
+        "spec": {"group": "metallb.io", "scope": "Namespaced", "names": names, "versions": [{"name": "v1beta1", "served": true, "storage": true}]},
+        "status": {"acceptedNames": names, "conditions": [{"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}})
+}
+
+/// The Service after MetalLB has annotated it and written `ip` to its status.
+fn assigned_by_metallb(mut service: Value, ip: &str) -> Value {
+    service["metadata"]["annotations"] = json!({super::metallb::ALLOCATED[0]: "MetalLBAnnotation"});
+    with_status_address(service, ip)
+}
+
 #[tokio::test]
 async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
-    let names = json!({"plural": "ipaddresspools", "singular": "ipaddresspool", "kind": "IPAddressPool", "listKind": "IPAddressPoolList"});
-    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": super::metallb::POOL_CRD},
-        "spec": {"group": "metallb.io", "scope": "Namespaced", "names": names, "versions": [{"name": "v1beta1", "served": true, "storage": true}]},
-        "status": {"acceptedNames": names, "conditions": [{"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}});
-    let pool = json!({"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"namespace": "m", "name": "p"}});
+    const YEAR: i64 = 365 * 86_400;
+    let metallb_pool = json!({"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"namespace": "m", "name": "p"}});
     let plain = |name| service(name, 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
-    let held = |ip| holding(plain("a"), "PoolAddress", ip, ip);
-    // Another controller has cleared the addresses that were written at the time `written`. They
-    // are restored 10 seconds after that time, or 5 minutes after it if MetalLB is installed.
-    let cleared = |ip, written: &str| {
-        let mut service = held(ip);
-        service["status"]["loadBalancer"] = json!({});
-        service["status"]["conditions"][0]["lastTransitionTime"] = written.into();
-        service
-    };
-    let assigned_by_metallb = |mut service: Value, ip: &str| {
-        service["metadata"]["annotations"] = json!({super::metallb::ALLOCATED[0]: "metallb"});
-        service["status"]["loadBalancer"] = json!({"ingress": [{"ip": ip}]});
-        service
-    };
+    let served = |ip: &str| served_from_pool(plain("a"), ip);
+    let cleared = |ip: &str| with_cleared_addresses(served(ip));
     let written_by = |mut service: Value, manager: &str| {
         let fields = json!({"f:status": {"f:loadBalancer": {"f:ingress": {}}}});
         service["metadata"]["managedFields"] = json!([{"manager": manager, "fieldsV1": fields}]);
         service
     };
-    let [first, second, other] = ["192.0.2.10", "192.0.2.11", "192.0.2.77"];
+    let replaced_by_metallb = assigned_by_metallb(served("192.0.2.10"), "192.0.2.77");
+    let adopted_by_metallb = assigned_by_metallb(served("192.0.2.10"), "192.0.2.10");
+    let only_from_metallb = || assigned_by_metallb(plain("a"), "192.0.2.77");
+    let annotated_on_node = assigned_by_metallb(served_on_node(plain("a"), 80), "192.0.2.1");
+    let no_write = "";
     #[rustfmt::skip] // a table
     let cases = [
-        // The columns are the Services, the writes while MetalLB has no pool, and the writes while
-        // it has one. In a write, `metallb` is the value of MetalLB's annotation.
-        (vec![plain("a")], "a: 10", ""),
-        (vec![held(first)], "", ""),
-        // Cleared addresses are restored after the delay, and stay reserved until then.
-        (vec![cleared(second, "2025-01-01T00:00:00Z")], "a: 11", "a: 11"),
-        (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
-        // MetalLB has assigned an address. MetalLB keeps the Service only while it has a pool.
-        (vec![assigned_by_metallb(held(first), other)], "a: 10", "a: 77 metallb"),
-        (vec![assigned_by_metallb(held(first), first)], "", "a: 10 metallb"),
-        (vec![assigned_by_metallb(plain("a"), other)], "a: 10", ""),
+        // The columns are the Services, the writes without MetalLB's pool, and the writes with it.
+        (vec![plain("a")], "a: 10", no_write),
+        (vec![served("192.0.2.10")], no_write, no_write),
+        // A cleared address is restored after a delay, and stays reserved until then.
+        (vec![written_seconds_ago(cleared("192.0.2.11"), YEAR)], "a: 11", "a: 11"),
+        (vec![written_seconds_ago(cleared("192.0.2.10"), 0), plain("b")], "b: 11", no_write),
+        // MetalLB keeps a Service only while it has a pool. The write in the last column then
+        // releases the Service, and leaves MetalLB's address and annotation in place.
+        (vec![replaced_by_metallb], "a: 10", "a: 77 MetalLBAnnotation"),
+        (vec![adopted_by_metallb], no_write, "a: 10 MetalLBAnnotation"),
+        (vec![only_from_metallb()], "a: 10", no_write),
         // MetalLB's annotation is ignored on a Service that has the nodes' addresses.
-        (vec![assigned_by_metallb(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
+        (vec![annotated_on_node], "a: 10", "a: 10"),
         // `controller` is MetalLB's field manager. Any other load balancer keeps the Service.
-        (vec![written_by(assigned_by_metallb(plain("a"), other), "controller")], "a: 10", ""),
-        (vec![written_by(assigned_by_metallb(plain("a"), other), "kube-vip")], "", ""),
+        (vec![written_by(only_from_metallb(), "controller")], "a: 10", no_write),
+        (vec![written_by(only_from_metallb(), "kube-vip")], no_write, no_write),
         // A Service with a `loadBalancerClass` belongs to that class, whatever MetalLB does.
-        (vec![assigned_by_metallb(class("example.com/other"), other)], "", ""),
+        (vec![assigned_by_metallb(class("example.com/other"), "192.0.2.77")], no_write, no_write),
         (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
     ];
-    // A disabled load balancer removes the address that it wrote, even if MetalLB has adopted it.
-    assert_eq!(
-        outcome(DISABLED, &[assigned_by_metallb(held(first), first)]).await,
-        "a: metallb"
-    );
-    // With MetalLB's CRD, a minute is too early to restore a cleared address. But an address that
-    // has left the pool (the second row) is replaced at once.
-    let a_minute_ago = [crd.clone(), cleared(first, "2026-01-01T00:00:00Z")];
-    for (range, expected) in [
-        ("192.0.2.10-192.0.2.11", ""),
-        ("192.0.2.11-192.0.2.12", "a: 11"),
-    ] {
-        assert_eq!(outcome(Some(range), &a_minute_ago).await, expected);
-    }
-    let crd_and_pool = [crd, pool];
-    let (nothing, only_crd) = (&crd_and_pool[..0], &crd_and_pool[..1]);
-    for (services, without_pool, with_pool) in cases {
+    for (services, without_metallb_pool, with_metallb_pool) in cases {
         for (metallb, expected) in [
-            (nothing, without_pool),
-            (only_crd, without_pool),
-            (&crd_and_pool[..], with_pool),
+            (vec![], without_metallb_pool),
+            (vec![metallb_crd()], without_metallb_pool),
+            (vec![metallb_crd(), metallb_pool.clone()], with_metallb_pool),
         ] {
-            let objects = [metallb, &services[..]].concat();
-            let found = outcome(Some("192.0.2.10-192.0.2.11"), &objects).await;
+            let objects = [&metallb[..], &services[..]].concat();
+            let found = outcome(Some(POOL), &objects).await;
             assert_eq!(found, expected, "{} {services:?}", metallb.len());
         }
     }
+}
+
+#[tokio::test]
+async fn a_disabled_load_balancer_removes_its_address_even_if_metallb_has_adopted_it() {
+    let served = served_from_pool(service("a", 80, json!({})), "192.0.2.10");
+    let adopted = assigned_by_metallb(served, "192.0.2.10");
+    assert_eq!(outcome(DISABLED, &[adopted]).await, "a: MetalLBAnnotation");
+}
+
+#[tokio::test]
+async fn with_metallb_installed_a_cleared_address_is_not_restored_after_one_minute() {
+    let served = served_from_pool(service("a", 80, json!({})), "192.0.2.10");
+    let cleared = written_seconds_ago(with_cleared_addresses(served), 60);
+    let objects = [metallb_crd(), cleared];
+    assert_eq!(outcome(Some(POOL), &objects).await, "");
+    // The longer delay does not apply to an address that has left the pool.
+    let moved_pool = Some("192.0.2.11-192.0.2.12");
+    assert_eq!(outcome(moved_pool, &objects).await, "a: 11");
 }
 
 #[test]
@@ -347,13 +372,9 @@ fn addresses_that_were_cleared_from_the_status_are_read_from_the_condition() {
         ),
         ("192.0.2.1", "ClusterIP", "[]"),
     ] {
-        let mut cleared = holding(
-            service("a", 80, json!({"type": kind})),
-            "NodeAddresses",
-            in_condition,
-            "",
-        );
-        cleared["status"]["loadBalancer"] = json!({});
+        let message = format!("Addresses: {in_condition}. Ports: TCP/80.");
+        let plain = service("a", 80, json!({"type": kind}));
+        let cleared = with_cleared_addresses(with_condition(plain, "NodeAddresses", &message));
         let cleared = caravel_codec::from_value(&cleared).unwrap();
         let served = Vec::from_iter(caravel_net::balancer::addresses(&cleared));
         assert_eq!(format!("{served:?}"), expected);
@@ -373,11 +394,13 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
     let requesting = |ip: &str| gateway_with("a", json!({"loadBalancerIP": ip}));
     let with_source_ranges =
         || gateway_with("a", json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}));
-    let with_ports = |service, ports: &str| {
-        let mut service = holding(service, "NodeAddresses", "", "192.0.2.3");
-        service["status"]["conditions"][0]["message"] =
-            format!("Addresses: 192.0.2.3. {ports}").into();
-        service
+    // The Service already has these ports. Its node is no longer ready, so it is always written.
+    let with_ports = |service: Value, ports: &str| {
+        let message = format!("Addresses: 192.0.2.3. {ports}");
+        with_status_address(
+            with_condition(service, "NodeAddresses", &message),
+            "192.0.2.3",
+        )
     };
     let ingress = || {
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
@@ -390,17 +413,12 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         "Shared: TCP/80. Ports: TCP/80.",
         "Shared: TCP/80.",
     ];
-    let mut just_shared = with_ports(gateway("a"), both);
-    just_shared["status"]["conditions"][0]["lastTransitionTime"] = crate::testing::NOW.into();
+    let both_since = |seconds| written_seconds_ago(with_ports(gateway("a"), both), seconds);
     // A node of an older release cannot share ports.
     let mut old_node = node(4, "True", "");
     old_node["status"]["declaredFeatures"] = json!([]);
-    let mut ingress_service = holding(
-        service("caravel-ingress", 80, json!({})),
-        "PoolAddress",
-        "192.0.2.10",
-        "192.0.2.10",
-    );
+    let mut ingress_service =
+        served_from_pool(service("caravel-ingress", 80, json!({})), "192.0.2.10");
     ingress_service["metadata"]["namespace"] = "kube-system".into();
     ingress_service["metadata"]["labels"] =
         json!({"app.kubernetes.io/managed-by": "ingress.caravel.io"});
@@ -424,10 +442,12 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         (NO_POOL, vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), exclusive)], vec![no_ports, exclusive]),
         // A Gateway that requests a node's address cannot share.
         (NO_POOL, vec![ingress(), requesting("192.0.2.1")], vec![no_ports]),
-        // The Gateway had the port before the first Ingress was created.
+        // The Gateway had the port before the first Ingress was created. The port becomes both,
+        // is still both 0 seconds later, and is only shared 60 seconds later.
         (NO_POOL, vec![ingress(), with_ports(gateway("a"), exclusive)], vec![both]),
-        (NO_POOL, vec![ingress(), just_shared], vec![both]),
-        (NO_POOL, vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
+        (NO_POOL, vec![ingress(), both_since(0)], vec![both]),
+        (NO_POOL, vec![ingress(), both_since(60)], vec![shared]),
+        // A Gateway that cannot share keeps its exclusive port.
         (NO_POOL, vec![ingress(), with_ports(requesting("192.0.2.1"), exclusive)], vec![exclusive]),
         // The last Ingress has been deleted. While port 80 is shared, the proxy keeps 443 too.
         (NO_POOL, vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, no_ports]),
@@ -438,7 +458,7 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         (NO_POOL, vec![ingress(), old_node.clone(), gateway("a")], vec![no_ports]),
         (NO_POOL, vec![ingress(), old_node, with_ports(gateway("a"), exclusive)], vec![exclusive]),
         // The Gateway requests the pool address that the Ingresses have.
-        ("192.0.2.10-192.0.2.11", vec![ingress_service, requesting("192.0.2.10")], vec![shared]),
+        (POOL, vec![ingress_service, requesting("192.0.2.10")], vec![shared]),
     ];
     for (row, (pool, objects, expected)) in cases.into_iter().enumerate() {
         let plan = plan(Some(pool), &objects).await;
@@ -446,6 +466,7 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
             let Action::UpdateStatus { object, .. } = action else {
                 return None;
             };
+            // Take the part of the condition's message between the addresses and any warning.
             let message = &object
                 .typed::<k8s_openapi::api::core::v1::Service>()?
                 .status

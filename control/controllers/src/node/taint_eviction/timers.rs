@@ -35,7 +35,7 @@ const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
 ///
 /// The pod is evicted at the earlier of two times: when a taint's timer reaches that taint's
 /// toleration, or when the pod's timer reaches the longest toleration since that timer started.
-pub fn schedule_and_get_time_left(
+pub fn run_and_get_time_left(
     pod: &Pod,
     tolerated: &BTreeMap<&str, Duration>,
     context: &ReconcileContext<'_>,

@@ -22,7 +22,7 @@ use super::parse;
 use super::rule_tests::lifecycle;
 use super::testing::{Harness, Reconcile, key_of, writes};
 use crate::testing::NOW;
-use crate::{Action, Cluster, Outcomes};
+use crate::{Action, Cluster};
 
 const ROLLOUTS: &str = include_str!("rollouts.yaml");
 /// Pods with this image never become ready.
@@ -30,10 +30,7 @@ const BROKEN: &str = "broken";
 
 /// The deletions and scale-downs that the reconcile plans in `cluster`.
 fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
-    // Plan for the present moment (0 seconds later), with no outcomes of an earlier plan.
-    let plan = reconcile
-        .with_cluster(cluster)
-        .plan(0, &Outcomes::default());
+    let plan = reconcile.with_cluster(cluster).plan();
     // Describes the action if it deletes an object or lowers its `spec.replicas`.
     let removal = |action: Action| match &action {
         Action::Delete { .. } | Action::Discard { .. } => Some(action.to_string()),

@@ -2,7 +2,12 @@
 //! counts what they read.
 //!
 //! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
-//! A reconcile returns a `Plan`: its writes, and optionally a time at which to reconcile again.
+//! A reconcile returns a `Plan`, which has:
+//!
+//! - the writes to make;
+//! - optionally a *requeue*, the time at which to reconcile again (`again_at`);
+//! - named *timers*, which measure how long the controller has waited for something
+//!   (`running_timers`). The next reconcile gets their times in `Outcomes::timer_elapsed`.
 //!
 //! A test changes objects (`put`, `edit`, `delete`), and then calls [`Harness::settle`], which
 //! repeats two steps:
@@ -26,7 +31,7 @@ use crate::engine::writes::action::flattened;
 use crate::fake::FakeExecutor;
 use crate::identity::account_token::Signer;
 use crate::settings::LoadBalancer;
-use crate::testing::{cluster, now};
+use crate::testing::{cluster, now as test_start};
 use crate::{
     Action, CONTROLLERS, Cluster, Controller, Executor, Outcomes, Plan, ReconcileContext, Settings,
 };
@@ -35,18 +40,18 @@ use crate::{
 /// an object that a test has damaged may keep a controller busy for ever.
 const MAX_ROUNDS: usize = 25;
 
-/// A key counts as requeued soon if its timer fires within this many seconds.
+/// A key counts as requeued soon if its requeue is due within this many seconds.
 const SOON_SECONDS: i64 = 60;
 
 /// One key of one controller.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Item {
+struct WorkItem {
     /// The controller's index in `CONTROLLERS`.
     controller: usize,
     key: ObjectName,
 }
 
-impl Item {
+impl WorkItem {
     fn controller_name(&self) -> &'static str {
         CONTROLLERS[self.controller].name
     }
@@ -61,10 +66,10 @@ pub struct Harness {
     /// The snapshot up to which changes have been passed to the wakes.
     dispatched: Snapshot,
     /// The keys that wait to be reconciled.
-    woken: BTreeSet<Item>,
-    /// Every key that was ever reconciled. The value says whether a timer or a retry would requeue
-    /// the key soon, without a wake.
-    reconciled: BTreeMap<Item, bool>,
+    woken: BTreeSet<WorkItem>,
+    /// Every key that was ever reconciled. The value says whether a requeue or a retry would
+    /// reconcile the key soon, without a wake.
+    reconciled: BTreeMap<WorkItem, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub plans_concurrently: bool,
     /// For each controller, the most stored objects and index entries that one wake or reconcile
@@ -76,78 +81,6 @@ pub struct Harness {
     pub violations: BTreeMap<String, String>,
     /// The controllers that have planned a write.
     pub writers: BTreeSet<&'static str>,
-}
-
-/// A property that a test checks for every reconcile. The function returns the violations.
-pub type Rule = fn(&Reconcile<'_>) -> Vec<String>;
-
-/// One reconcile, which a rule can repeat under other circumstances.
-pub struct Reconcile<'a> {
-    pub cluster: &'a Cluster,
-    /// All stored objects, which a `Cluster` does not list.
-    pub snapshot: Snapshot,
-    pub elapsed: i64,
-    controller: &'static Controller,
-    pub key: &'a ObjectName,
-    settings: &'a Settings,
-}
-
-impl Reconcile<'_> {
-    pub fn with_cluster<'a>(&'a self, cluster: &'a Cluster) -> Reconcile<'a> {
-        Reconcile {
-            cluster,
-            snapshot: self.snapshot.clone(),
-            ..*self
-        }
-    }
-
-    /// Returns the plan that the controller would make `seconds` later, if no object changed
-    /// meanwhile. `last` holds the outcomes of the key's previous plan.
-    pub fn plan(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
-        let mut last = last.clone();
-        if self.elapsed > 0 {
-            // Pretend that everything the controller waits for has held since the test began. A
-            // first plan reveals the names of the timers that measure those waits.
-            for condition in self
-                .plan_at(self.elapsed, &Outcomes::default())?
-                .running_timers
-            {
-                *last.timer_elapsed.entry(condition).or_default() +=
-                    Duration::from_secs(self.elapsed.unsigned_abs());
-            }
-        }
-        self.plan_at(self.elapsed + seconds, &last)
-    }
-
-    /// Reconciles at `seconds` after the start of the test. `None` means that the reconcile failed.
-    fn plan_at(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
-        let context = ReconcileContext {
-            last,
-            now: time::after(now(), seconds),
-            settings: self.settings,
-            // `now()` is the fixed start of the test. This server has been the leader since then,
-            // and saw every revision at that time.
-            leader_since: now(),
-            first_seen: &|_| now(),
-        };
-        (self.controller.reconcile)(self.cluster, self.key, &context).ok()
-    }
-}
-
-pub fn key_of(object: &Value) -> Key {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let resource_type =
-        kinds::by_api_version(&text(&object["apiVersion"]), &text(&object["kind"])).unwrap();
-    let metadata = &object["metadata"];
-    resource_type.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
-}
-
-/// The plan's actions, except those that emit Events.
-pub fn writes(plan: Plan) -> Vec<Action> {
-    let actions = flattened(plan.actions).into_iter();
-    actions
-        .filter(|action| !matches!(action, Action::Emit(_)))
-        .collect()
 }
 
 impl Harness {
@@ -230,8 +163,8 @@ impl Harness {
             .any(|item| item.controller_name() == name)
     }
 
-    /// Advances the clock and wakes every key. Any condition that a controller waits for counts as
-    /// having held since the start of the test.
+    /// Advances the clock and wakes every key. Every timer then counts as having run since the
+    /// start of the test.
     pub fn advance(&mut self, seconds: i64) {
         self.elapsed += seconds;
         self.woken.extend(self.reconciled.keys().cloned());
@@ -279,7 +212,7 @@ impl Harness {
                 continue;
             }
             let actions = self
-                .reconcile(&cluster, &item)
+                .plan_for(&cluster, &item)
                 .map(writes)
                 .unwrap_or_default();
             if !actions.is_empty() {
@@ -293,7 +226,7 @@ impl Harness {
         plans
     }
 
-    fn prepare<'a>(&'a self, cluster: &'a Cluster, item: &'a Item) -> Reconcile<'a> {
+    fn reconcile_of<'a>(&'a self, cluster: &'a Cluster, item: &'a WorkItem) -> Reconcile<'a> {
         Reconcile {
             cluster,
             snapshot: self.store.snapshot(),
@@ -304,14 +237,14 @@ impl Harness {
         }
     }
 
-    fn reconcile(&self, cluster: &Cluster, item: &Item) -> Option<Plan> {
-        self.prepare(cluster, item).plan(0, &Outcomes::default())
+    fn plan_for(&self, cluster: &Cluster, item: &WorkItem) -> Option<Plan> {
+        self.reconcile_of(cluster, item).plan()
     }
 
-    fn check_rule(&mut self, cluster: &Cluster, item: &Item) {
+    fn check_rule(&mut self, cluster: &Cluster, item: &WorkItem) {
         let Some(rule) = self.rule else { return };
-        for violation in rule(&self.prepare(cluster, item)) {
-            let plan = self.reconcile(cluster, item).unwrap_or_default();
+        for violation in rule(&self.reconcile_of(cluster, item)) {
+            let plan = self.plan_for(cluster, item).unwrap_or_default();
             let violation = format!("{}: {violation}", item.controller_name());
             self.violations
                 .entry(violation)
@@ -321,14 +254,14 @@ impl Harness {
 
     /// Reconciles one key, applies the plan's writes, and passes the resulting changes to the
     /// wakes.
-    async fn reconcile_and_apply(&mut self, cluster: &Cluster, item: Item) {
+    async fn reconcile_and_apply(&mut self, cluster: &Cluster, item: WorkItem) {
         self.check_rule(cluster, &item);
         let revision_before_writes = self.store.snapshot().revision();
-        let (plan, visited) = measured(|| self.reconcile(cluster, &item));
+        let (plan, visited) = count_visits(|| self.plan_for(cluster, &item));
         self.record_visits(item.controller, visited);
-        let soon = time::after(now(), self.elapsed + SOON_SECONDS);
+        let soon = time::after(test_start(), self.elapsed + SOON_SECONDS);
         // A real controller reconciles a key again without a wake if the reconcile fails, if its
-        // timer fires, or if a write is refused. `plans_without_a_wake` skips such keys.
+        // requeue is due, or if a write is refused. `plans_without_a_wake` skips such keys.
         let mut is_requeued_soon = plan
             .as_ref()
             .is_none_or(|plan| plan.again_at.is_some_and(|at| at <= soon));
@@ -339,7 +272,7 @@ impl Harness {
             self.writers.insert(item.controller_name());
         }
         for action in actions {
-            let action = with_name(action.built(), self.store.snapshot().revision());
+            let action = with_generated_name(action.built(), self.store.snapshot().revision());
             if self
                 .executor
                 .apply(leader_epoch, "test", action)
@@ -407,10 +340,10 @@ impl Harness {
         for (index, controller) in CONTROLLERS.iter().enumerate() {
             for wake in controller.wakes.iter().filter(|wake| wake.applies(cluster)) {
                 if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
-                    let (keys, visited) = measured(|| (wake.keys)(changed));
+                    let (keys, visited) = count_visits(|| (wake.keys)(changed));
                     // A wake that returns many keys is as expensive as one that reads many entries.
                     self.record_visits(index, visited.max(keys.len() as u64));
-                    self.woken.extend(keys.into_iter().map(|key| Item {
+                    self.woken.extend(keys.into_iter().map(|key| WorkItem {
                         controller: index,
                         key,
                     }));
@@ -420,9 +353,84 @@ impl Harness {
     }
 }
 
+/// A property that a test checks for every reconcile. The function returns the violations.
+pub type Rule = fn(&Reconcile<'_>) -> Vec<String>;
+
+/// The inputs of one reconcile. A rule computes the plan from them as often as it needs, also for a
+/// later time or an altered cluster.
+pub struct Reconcile<'a> {
+    pub cluster: &'a Cluster,
+    /// All stored objects, which a `Cluster` does not list.
+    pub snapshot: Snapshot,
+    /// Seconds since the start of the test.
+    pub elapsed: i64,
+    controller: &'static Controller,
+    pub key: &'a ObjectName,
+    settings: &'a Settings,
+}
+
+impl Reconcile<'_> {
+    pub fn with_cluster<'a>(&'a self, cluster: &'a Cluster) -> Reconcile<'a> {
+        Reconcile {
+            cluster,
+            snapshot: self.snapshot.clone(),
+            ..*self
+        }
+    }
+
+    /// Returns the controller's plan, or `None` if the reconcile fails.
+    pub fn plan(&self) -> Option<Plan> {
+        self.plan_after(0, &Outcomes::default())
+    }
+
+    /// Returns the plan that the controller would make `delay` seconds later, if no object changed
+    /// meanwhile. `previous` has the refused writes, counters and timers of the key's last plan.
+    pub fn plan_after(&self, delay: i64, previous: &Outcomes) -> Option<Plan> {
+        let mut previous = previous.clone();
+        if self.elapsed > 0 {
+            // The harness keeps no timers between reconciles. Instead, every timer counts as having
+            // run since the start of the test. An extra reconcile finds the timers' names.
+            let extra_plan = self.call_controller(self.elapsed, &Outcomes::default())?;
+            let since_start = Duration::from_secs(self.elapsed.unsigned_abs());
+            for timer in extra_plan.running_timers {
+                *previous.timer_elapsed.entry(timer).or_default() += since_start;
+            }
+        }
+        self.call_controller(self.elapsed + delay, &previous)
+    }
+
+    fn call_controller(&self, seconds_since_start: i64, previous: &Outcomes) -> Option<Plan> {
+        let context = ReconcileContext {
+            last: previous,
+            now: time::after(test_start(), seconds_since_start),
+            settings: self.settings,
+            // This server has been the leader since the start, and saw every revision at that time.
+            leader_since: test_start(),
+            first_seen: &|_| test_start(),
+        };
+        (self.controller.reconcile)(self.cluster, self.key, &context).ok()
+    }
+}
+
+pub fn key_of(object: &Value) -> Key {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let resource_type =
+        kinds::by_api_version(&text(&object["apiVersion"]), &text(&object["kind"])).unwrap();
+    let metadata = &object["metadata"];
+    resource_type.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
+}
+
+/// The plan's actions, except those that emit Events.
+pub fn writes(plan: Plan) -> Vec<Action> {
+    let actions = flattened(plan.actions).into_iter();
+    actions
+        .filter(|action| !matches!(action, Action::Emit(_)))
+        .collect()
+}
+
 /// Resolves `generateName` with the store's revision instead of a random suffix, so that a seed
 /// always gives the same run.
-fn with_name(mut action: Action, revision: Revision) -> Action {
+fn with_generated_name(mut action: Action, revision: Revision) -> Action {
     if let Action::Create { object, .. } = &mut action
         && object.name().is_none()
     {
@@ -433,7 +441,7 @@ fn with_name(mut action: Action, revision: Revision) -> Action {
 }
 
 /// Calls `run`, and also returns the number of stored objects and index entries that it read.
-fn measured<T>(run: impl FnOnce() -> T) -> (T, u64) {
+fn count_visits<T>(run: impl FnOnce() -> T) -> (T, u64) {
     let before = visits();
     let result = run();
     (result, visits() - before)

@@ -1,7 +1,8 @@
 //! Tests sequences in which Ingresses and the route `shop/web` compete for one host.
 //!
 //! The route's Gateway can have the nodes' port 80 exclusively, or *share* it with the Ingresses.
-//! An object *claims* a host by naming it, and on a shared port the earliest claim wins.
+//! An object *claims* a host by naming it, and on a shared port the earliest claim wins. The
+//! table's comments explain the exceptions.
 //!
 //! A `World` is a test cluster with the Gateway `infra/public`.
 
@@ -16,30 +17,36 @@ const HOST: &str = "www.shop.test";
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// The load balancer gives port 80 to the Gateway. The text is the word that precedes the port
-    /// in the Service's condition: `Shared` for a shared port, and `Ports` for an exclusive one.
-    Port(&'static str),
+    /// The load balancer lets the Gateway share port 80 with the Ingresses.
+    SharedPort,
+    /// The load balancer gives port 80 to the Gateway alone.
+    ExclusivePort,
     /// Creates an Ingress with this namespace and host.
     Ingress(&'static str, &'static str),
     /// Deletes the Ingress of this namespace.
-    Delete(&'static str),
+    DeleteIngress(&'static str),
     /// Creates or updates the route with this hostname.
     Route(&'static str),
     /// Rewrites the route's ConfigMap as release 0.4.0 wrote it, without recorded claims.
-    OldRelease,
+    RouteFromOldRelease,
     /// Gives the route an invalid regular expression, so that it is not accepted.
     BreakRoute,
 }
-use Step::{BreakRoute, Delete, Ingress, OldRelease, Port, Route};
-
-const SHARED_PORT: Step = Port("Shared");
-const EXCLUSIVE_PORT: Step = Port("Ports");
+use Step::{
+    BreakRoute, DeleteIngress, ExclusivePort, Ingress, Route, RouteFromOldRelease, SharedPort,
+};
 
 async fn play(steps: &[Step]) -> World {
     let mut world = World::new().await;
     for step in steps {
         match *step {
-            Port(label) => {
+            SharedPort | ExclusivePort => {
+                // The Service's condition lists the port after one of these labels.
+                let label = if matches!(step, SharedPort) {
+                    "Shared"
+                } else {
+                    "Ports"
+                };
                 let id = "Service infra public-caravel";
                 let mut service = world.get(id);
                 service["status"] = json!({"conditions": [{"type": "caravel.io/LoadBalancer", "status": "True", "reason": "NodeAddresses",
@@ -56,7 +63,7 @@ async fn play(steps: &[Step]) -> World {
                     .put(&format!("Ingress {namespace} web"), ingress)
                     .await;
             }
-            Delete(namespace) => world.delete(&format!("Ingress {namespace} web")).await,
+            DeleteIngress(namespace) => world.delete(&format!("Ingress {namespace} web")).await,
             Route(host) => world.route(host, json!([{}])).await,
             BreakRoute => {
                 let service = json!({"spec": {"ports": [{"port": 80}]}});
@@ -65,7 +72,7 @@ async fn play(steps: &[Step]) -> World {
                 let rule = json!({"matches": [{"path": path}], "backendRefs": [{"name": "web", "port": 80}]});
                 world.route(HOST, json!([rule])).await;
             }
-            OldRelease => {
+            RouteFromOldRelease => {
                 let id = "ConfigMap kube-system httproute.shop.web";
                 let mut stored = world.get(id);
                 stored["data"].as_object_mut().unwrap().remove("shared");
@@ -76,8 +83,8 @@ async fn play(steps: &[Step]) -> World {
     world
 }
 
-/// Returns who serves [`HOST`], followed by `event` if the Ingress `other/web` gets an Event about
-/// the conflict, and by `condition` if the route gets a condition about it.
+/// Returns who serves [`HOST`] (`ingress`, `gateway` or `nobody`), and how the loser is told:
+/// `event` for an Event on the Ingress `rival/web`, and `condition` for a condition on the route.
 fn outcome(world: &World) -> String {
     let snapshot = world.store.snapshot();
     let gateway_claims = snapshot.view::<SharedPortClaims>();
@@ -94,7 +101,7 @@ fn outcome(world: &World) -> String {
     let events = decide(
         &ingress_problems::CONTROLLER,
         &snapshot,
-        "other/web",
+        "rival/web",
         &settings,
     )
     .actions;
@@ -109,37 +116,42 @@ fn outcome(world: &World) -> String {
 
 #[tokio::test]
 async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
-    let (shared, other, wildcard) = (SHARED_PORT, Ingress("other", HOST), Route("*.shop.test"));
-    // Each row has the steps, and their `outcome`. The step `other` creates the competing Ingress,
-    // in the namespace `other`.
+    let rival_ingress = Ingress("rival", HOST);
+    // This Ingress is in the route's namespace.
+    let own_ingress = Ingress("shop", HOST);
+    // Each row has the steps, and their `outcome`.
     #[rustfmt::skip] // a table
     let cases: [(&[Step], &str); 17] = [
         // The Gateway has no port yet.
         (&[Route(HOST)], "nobody"),
-        (&[shared, other], "ingress"),
-        (&[shared, other, Route(HOST)], "ingress condition"),
-        (&[shared, Route(HOST), other], "gateway event"),
-        // A route's claim counts only from the time when its Gateway gets the port.
-        (&[Route(HOST), other, shared], "ingress condition"),
-        (&[Route(HOST), EXCLUSIVE_PORT, other, shared], "gateway event"),
-        (&[Route(HOST), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
-        // A site moves from an Ingress to a route while another namespace waits for its host.
-        (&[shared, Ingress("shop", HOST), other, Route(HOST)], "ingress condition"),
-        (&[shared, Ingress("shop", HOST), other, Route(HOST), Delete("shop")], "gateway event"),
+        // The earliest claim wins.
+        (&[SharedPort, rival_ingress], "ingress"),
+        (&[SharedPort, rival_ingress, Route(HOST)], "ingress condition"),
+        (&[SharedPort, Route(HOST), rival_ingress], "gateway event"),
+        // A route's claim starts only when its Gateway gets the port.
+        (&[Route(HOST), rival_ingress, SharedPort], "ingress condition"),
+        // An exclusive port starts the claim too.
+        (&[Route(HOST), ExclusivePort, rival_ingress, SharedPort], "gateway event"),
+        // Release 0.4.0 recorded no claims, so a route that it served counts as the earliest.
+        (&[Route(HOST), ExclusivePort, rival_ingress, RouteFromOldRelease, SharedPort], "gateway event"),
+        // A site moves from an Ingress to a route. The route inherits the claim of its namespace's
+        // Ingress, so it beats the rival once that Ingress is deleted.
+        (&[SharedPort, own_ingress, rival_ingress, Route(HOST)], "ingress condition"),
+        (&[SharedPort, own_ingress, rival_ingress, Route(HOST), DeleteIngress("shop")], "gateway event"),
         // A route for an exact host beats an earlier wildcard Ingress only in the same namespace.
-        (&[shared, Ingress("shop", "*.shop.test"), Route(HOST)], "gateway"),
-        (&[shared, Ingress("other", "*.shop.test"), Route(HOST)], "ingress condition"),
+        (&[SharedPort, Ingress("shop", "*.shop.test"), Route(HOST)], "gateway"),
+        (&[SharedPort, Ingress("rival", "*.shop.test"), Route(HOST)], "ingress condition"),
         // A route keeps its claim while it is invalid, but a route that was never valid has none.
-        (&[shared, Route(HOST), other, BreakRoute, Route(HOST)], "gateway event"),
-        (&[shared, BreakRoute, other], "ingress"),
-        // A wildcard that release 0.4.0 already served keeps its hosts, however wide it is.
-        (&[Route("*.test"), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
+        (&[SharedPort, Route(HOST), rival_ingress, BreakRoute, Route(HOST)], "gateway event"),
+        (&[SharedPort, BreakRoute, rival_ingress], "ingress"),
         // A wildcard route claims its whole domain, and so beats a later Ingress.
-        (&[shared, wildcard, other], "gateway event"),
+        (&[SharedPort, Route("*.shop.test"), rival_ingress], "gateway event"),
         // It does not if another namespace already had a host in that domain.
-        (&[shared, Ingress("third", "a.b.shop.test"), wildcard, other, Delete("third")], "ingress"),
+        (&[SharedPort, Ingress("third", "a.b.shop.test"), Route("*.shop.test"), rival_ingress, DeleteIngress("third")], "ingress"),
         // Nor can it claim a top-level domain.
-        (&[shared, Route("*.test"), other], "ingress"),
+        (&[SharedPort, Route("*.test"), rival_ingress], "ingress"),
+        // But a wildcard that release 0.4.0 already served keeps its hosts, however wide it is.
+        (&[Route("*.test"), ExclusivePort, rival_ingress, RouteFromOldRelease, SharedPort], "gateway event"),
     ];
     for (row, (steps, expected)) in cases.into_iter().enumerate() {
         let world = play(steps).await;
@@ -148,19 +160,19 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
             // If the Gateway serves the host, the Gateway's namespace (`infra`) and the route's
             // (`shop`) may get a certificate for it through the Gateway API.
             let owners = acme::gateway_owners(&world.store.snapshot().into(), HOST).join(" ");
-            let serving = if expected.starts_with("gateway") {
+            let expected_owners = if expected.starts_with("gateway") {
                 "infra shop"
             } else {
                 ""
             };
-            assert_eq!(owners, serving, "the certificate of row {row}");
+            assert_eq!(owners, expected_owners, "the certificate of row {row}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_gateway_shares_port_80_for_plain_http_and_answers_challenges_there() {
-    let mut world = play(&[SHARED_PORT]).await;
+    let mut world = play(&[SharedPort]).await;
     for (protocol, shares) in [("HTTP", true), ("HTTPS", false)] {
         let listeners = json!([{"name": "web", "port": 80, "protocol": protocol}]);
         let gateway = json!({"metadata": {"annotations": {"caravel.io/acme": "true"}},
