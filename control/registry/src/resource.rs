@@ -8,7 +8,7 @@
 //! - Update: `decode`, `apply_defaults`, `prepare_update_of`, `validate_update_of`,
 //!   `encode_stored`. The two `_of` methods select the rules of the subresource that is written.
 //!
-//! `decode_single_pass`, `adopt` and `cached_or_decoded` are shortcuts that save decoding work.
+//! `decode_single_pass`, `reuse_or_decode` and `cached_or_decoded` save decoding work.
 //!
 //! Follows `k8s.io/apiserver/pkg/registry/rest/{create,update,delete}.go`.
 
@@ -35,11 +35,6 @@ use crate::strategy::{Grace, Strategy, Subresource};
 /// argument must be of this kind, as `decode` returns it. Any other causes a panic.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
-    /// Clones `object` if it has this kind's Rust type. This saves compile time: a crate that cast
-    /// the value to [`Object`] itself would compile all of that trait's methods again.
-    fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
-        None
-    }
     /// Whether this is the strategy of `resource_type`.
     fn serves(&self, resource_type: &ResourceType) -> bool;
     /// Decodes a request's JSON body in this API version. The result is normalised, but not
@@ -55,9 +50,13 @@ pub trait Resource: Send + Sync {
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
     /// Decodes and normalises stored JSON, which is in the storage version.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// Returns the result of decoding `json`, which must be the encoding of `object`. If that
-    /// result is certain to equal `object`, the decoding is skipped and `object` is reused.
-    fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
+    /// Like [`decode`](Self::decode), for a caller that still has the `object` that it encoded as
+    /// `json`. If decoding is certain to give an equal object, `object` is returned instead.
+    fn reuse_or_decode(
+        &self,
+        _object: Box<dyn Object>,
+        json: &[u8],
+    ) -> Result<Box<dyn Object>, DecodeError> {
         self.decode(json)
     }
     /// Returns `cached`, the decoded object from the datastore's cache, if it has this kind's Rust
@@ -76,6 +75,7 @@ pub trait Resource: Send + Sync {
     /// The JSON to store, in the storage version.
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8>;
     fn apply_defaults(&self, object: &mut dyn Object);
+    /// The `prepare_*` methods set or reset the fields that the client may not write.
     fn prepare_create(&self, object: &mut dyn Object);
     fn prepare_update(&self, new: &mut dyn Object, old: &dyn Object);
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object);
@@ -88,17 +88,18 @@ pub trait Resource: Send + Sync {
     }
     /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
     fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
-        // A write that was meant for an earlier object of this name must fail validation. Its UID
-        // differs from the stored one, so keep that UID, which preparation could overwrite.
-        let is_other = |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
-        let other_uid = new.meta_mut().uid.take_if(is_other);
+        // If the client sent another UID than the stored one, it meant an earlier object of this
+        // name. Preparation could overwrite that UID, so put it back for validation to refuse.
+        let is_mismatch =
+            |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
+        let mismatched_uid = new.meta_mut().uid.take_if(is_mismatch);
         match self.subresource(subresource) {
             Some(strategy) => strategy.prepare(new, old),
             None if writes_status(subresource) => self.prepare_status(new, old),
             None => self.prepare_update(new, old),
         }
-        if other_uid.is_some() {
-            new.meta_mut().uid = other_uid;
+        if mismatched_uid.is_some() {
+            new.meta_mut().uid = mismatched_uid;
         }
     }
     /// Validates an update of any subresource, or of the object itself if `subresource` is empty.
@@ -121,8 +122,8 @@ pub trait Resource: Send + Sync {
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String>;
     /// The grace period for deleting `object`, given the seconds that the client requested.
     fn grace(&self, object: &dyn Object, requested: Option<i64>) -> Grace;
-    /// Whether a deletion orphans the object's dependents by default.
-    fn orphans(&self) -> bool;
+    /// Whether a deletion without a `propagationPolicy` orphans the object's dependents.
+    fn orphans_by_default(&self) -> bool;
     /// See [`Strategy::DELETION_WARNING`].
     fn deletion_warning(&self) -> &'static str;
     /// See [`Strategy::RETURN_DELETED_OBJECT`].
@@ -132,11 +133,11 @@ pub trait Resource: Send + Sync {
     /// Called when an object gets its deletion timestamp, but is not removed yet.
     fn begin_deletion(&self, object: &mut dyn Object);
     /// Whether a finalizer, or a rule of the kind, delays the object's removal.
-    fn held(&self, object: &dyn Object) -> bool;
+    fn is_removal_blocked(&self, object: &dyn Object) -> bool;
     /// Returns a field's value for a field selector, or `None` if the field is not selectable.
     fn field(&self, object: &dyn Object, path: &str) -> Option<String>;
     /// Whether a field selector may name this field.
-    fn selectable(&self, path: &str) -> bool;
+    fn is_selectable(&self, path: &str) -> bool;
     fn has_status(&self) -> bool;
     /// Whether a PUT creates the object if it does not exist.
     fn allow_create_on_update(&self) -> bool;
@@ -148,6 +149,12 @@ pub trait Resource: Send + Sync {
     fn allow_unconditional_update(&self) -> bool;
     /// Whether two objects are equal apart from `resourceVersion` and `managedFields`.
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool;
+    /// Clones `object` into a `dyn Object`, or returns `None` if it has another Rust type. Other
+    /// crates call this instead of `Box::new`, so that each kind's [`Object`] methods are compiled
+    /// only once, in this crate.
+    fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
+        None
+    }
 }
 
 fn writes_status(subresource: &str) -> bool {
@@ -183,18 +190,18 @@ fn downcast<K: Strategy>(object: &dyn Object) -> &K {
         .expect("a resource is called with objects of its own kind")
 }
 
+fn downcast_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
+    object
+        .typed_mut()
+        .expect("a resource is called with objects of its own kind")
+}
+
 fn validate_finalizers<K: Strategy>(meta: &ObjectMeta) -> FieldErrors {
     if K::ALLOW_UNQUALIFIED_FINALIZERS {
         FieldErrors::new()
     } else {
         meta::validate_finalizers(meta)
     }
-}
-
-fn downcast_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
-    object
-        .typed_mut()
-        .expect("a resource is called with objects of its own kind")
 }
 
 /// Whether decoding `json`, which is the encoding of `object`, is certain to succeed and to give an
@@ -215,10 +222,6 @@ fn decodes_to_itself(
 }
 
 impl<K: Strategy> Resource for Typed<K> {
-    fn copy_of(&self, object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
-        Some(object.downcast_ref::<K>()?.clone_object())
-    }
-
     fn serves(&self, resource_type: &ResourceType) -> bool {
         K::resource_type() == resource_type
     }
@@ -241,7 +244,7 @@ impl<K: Strategy> Resource for Typed<K> {
         Ok(Box::new(object))
     }
 
-    fn adopt(
+    fn reuse_or_decode(
         &self,
         mut object: Box<dyn Object>,
         json: &[u8],
@@ -365,7 +368,7 @@ impl<K: Strategy> Resource for Typed<K> {
         downcast::<K>(object).grace(requested)
     }
 
-    fn orphans(&self) -> bool {
+    fn orphans_by_default(&self) -> bool {
         K::ORPHANS_BY_DEFAULT
     }
 
@@ -381,13 +384,13 @@ impl<K: Strategy> Resource for Typed<K> {
         downcast_mut::<K>(object).begin_deletion();
     }
 
-    fn held(&self, object: &dyn Object) -> bool {
+    fn is_removal_blocked(&self, object: &dyn Object) -> bool {
         object
             .meta()
             .finalizers
             .as_ref()
             .is_some_and(|finalizers| !finalizers.is_empty())
-            || downcast::<K>(object).held()
+            || downcast::<K>(object).is_removal_blocked()
     }
 
     fn field(&self, object: &dyn Object, path: &str) -> Option<String> {
@@ -400,7 +403,7 @@ impl<K: Strategy> Resource for Typed<K> {
         }
     }
 
-    fn selectable(&self, path: &str) -> bool {
+    fn is_selectable(&self, path: &str) -> bool {
         match path {
             "metadata.name" => true,
             "metadata.namespace" => K::resource_type().is_namespaced(),
@@ -436,5 +439,9 @@ impl<K: Strategy> Resource for Typed<K> {
         let mut a = caravel_codec::clone(a);
         a.metadata_mut().clone_from(b.metadata());
         a == *b
+    }
+
+    fn copy_of(&self, object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
+        Some(object.downcast_ref::<K>()?.clone_object())
     }
 }

@@ -148,7 +148,7 @@ pub trait Strategy: Kind {
     fn begin_deletion(&mut self) {}
 
     /// Whether something other than `metadata.finalizers` delays the object's removal.
-    fn held(&self) -> bool {
+    fn is_removal_blocked(&self) -> bool {
         false
     }
 

@@ -83,12 +83,15 @@ fn skipping_the_round_trip_changes_nothing() {
             if is_exact(&*object) && !has_empty_collection(&json, ty) {
                 skipped += 1;
             }
-            // `adopt` reuses the object instead of decoding its JSON if no change is predicted. Its
-            // result must equal that of decoding.
+            // `reuse_or_decode` reuses the object if no change is predicted. Its result must
+            // equal that of decoding.
             let expected = resource.from_value(object.to_value());
-            let agrees = match (resource.adopt(object.clone_object(), &json), expected) {
-                (Ok(adopted), Ok(expected)) => resource.same(&*adopted, &*expected),
-                (adopted, expected) => adopted.err() == expected.err(),
+            let agrees = match (
+                resource.reuse_or_decode(object.clone_object(), &json),
+                expected,
+            ) {
+                (Ok(reused), Ok(expected)) => resource.same(&*reused, &*expected),
+                (reused, expected) => reused.err() == expected.err(),
             };
             if !agrees {
                 wrong.push(format!(

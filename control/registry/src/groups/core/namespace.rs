@@ -110,7 +110,7 @@ impl Strategy for Namespace {
     }
 
     /// Whether `spec.finalizers` still delays the Namespace's removal.
-    fn held(&self) -> bool {
+    fn is_removal_blocked(&self) -> bool {
         self.spec
             .as_ref()
             .and_then(|spec| spec.finalizers.as_ref())
@@ -162,7 +162,7 @@ mod tests {
             value["metadata"]["labels"],
             json!({"kubernetes.io/metadata.name": "a"})
         );
-        assert!(namespaces.held(&*object));
+        assert!(namespaces.is_removal_blocked(&*object));
         namespaces.begin_deletion(&mut *object);
         assert_eq!(
             namespaces.field(&*object, "status.phase").as_deref(),

@@ -150,7 +150,7 @@ impl Strategy for CustomResourceDefinition {
 
     /// Keeps the first delete request from removing a CRD that has no finalizer yet. That request
     /// only sets the deletion timestamp, and `begin_deletion` adds the cleanup finalizer.
-    fn held(&self) -> bool {
+    fn is_removal_blocked(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
     }
 

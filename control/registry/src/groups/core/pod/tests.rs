@@ -260,7 +260,7 @@ fn the_server_sets_the_status_of_a_new_pod() {
         ("spec.color", None),
     ] {
         assert_eq!(PODS.field(&*object, path).as_deref(), want, "{path}");
-        assert_eq!(PODS.selectable(path), want.is_some(), "{path}");
+        assert_eq!(PODS.is_selectable(path), want.is_some(), "{path}");
     }
 }
 

@@ -468,7 +468,7 @@ impl Resource for Rules {
     }
 
     /// Whether a deletion orphans the object's dependents by default.
-    fn orphans(&self) -> bool {
+    fn orphans_by_default(&self) -> bool {
         false
     }
 
@@ -479,7 +479,7 @@ impl Resource for Rules {
     fn begin_deletion(&self, _: &mut dyn Object) {}
 
     /// Whether a finalizer delays the object's removal.
-    fn held(&self, object: &dyn Object) -> bool {
+    fn is_removal_blocked(&self, object: &dyn Object) -> bool {
         let finalizers = object.meta().finalizers.as_ref();
         finalizers.is_some_and(|finalizers| !finalizers.is_empty())
     }
@@ -501,7 +501,7 @@ impl Resource for Rules {
         })
     }
 
-    fn selectable(&self, path: &str) -> bool {
+    fn is_selectable(&self, path: &str) -> bool {
         match path {
             "metadata.name" => true,
             "metadata.namespace" => self.namespaced,
