@@ -79,7 +79,7 @@ pub struct FeasibleNodes<'a> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Refusal {
     /// The number of nodes in the cluster.
-    pub nodes: usize,
+    pub node_count: usize,
     /// A reason that applies to the pod as a whole, found before any node was evaluated.
     pub pod_reason: Option<Cow<'static, str>>,
     /// Why each node was rejected, by the node's name.
@@ -138,7 +138,7 @@ pub fn search<'a>(
     extender_result: Option<&ExtenderResult>,
 ) -> Result<FeasibleNodes<'a>, Refusal> {
     let mut refusal = Refusal {
-        nodes: cluster.nodes().len(),
+        node_count: cluster.nodes().len(),
         ..Refusal::default()
     };
     if let Some(why) = unusable_claim(profile, pod) {
@@ -162,8 +162,8 @@ pub fn search<'a>(
                 .collect(),
         );
     }
-    let count = named.as_ref().map_or(refusal.nodes, Vec::len);
-    refusal.skipped_by_affinity = refusal.nodes - count;
+    let count = named.as_ref().map_or(refusal.node_count, Vec::len);
+    refusal.skipped_by_affinity = refusal.node_count - count;
     // From here on, an index counts the candidates: the named nodes, or else all nodes.
     let candidate = |index: usize| match &named {
         Some(positions) => cluster.node_at(positions[index]),

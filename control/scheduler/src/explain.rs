@@ -13,10 +13,10 @@ pub(crate) const PREEMPTION: &str = "preemption: ";
 /// Formats a message such as `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were
 /// unschedulable. preemption: ...`.
 pub fn explain(refusal: &Refusal, preemption: &str) -> String {
-    if refusal.nodes == 0 {
+    if refusal.node_count == 0 {
         return NO_NODES.to_owned();
     }
-    let mut message = format!("0/{} nodes are available:", refusal.nodes);
+    let mut message = format!("0/{} nodes are available:", refusal.node_count);
     match &refusal.pod_reason {
         Some(reason) => message.push_str(&format!(" {reason}.")),
         None => {

@@ -31,64 +31,69 @@ pub struct Victims {
 }
 
 /// Returns the nodes on which preemption helps, with their victims, or a message that says why
-/// there is no such node. `refusal` says why each node rejected the pod. The search begins at the
-/// offset `start` in the list of nodes, which varies from pod to pod.
+/// there is no such node. `refusal` says why each node rejected the pod. The search begins at
+/// `start_offset` in the list of nodes, which varies from pod to pod.
 pub(crate) fn candidates(
     profile: &Profile,
     pod: &PodView,
     cluster: &Cluster,
     refusal: &Refusal,
     budgets: &Budgets,
-    start: usize,
+    start_offset: usize,
 ) -> Result<Vec<Victims>, String> {
-    if refusal.nodes == 0 || !profile.preempts {
+    if refusal.node_count == 0 || !profile.preempts {
         // Preemption is not attempted, so there is nothing to report about it.
         return Err(String::new());
     }
     if !pod.preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
+    // A rejection is *resolvable* if deleting pods might lift it, as for a lack of CPU.
     let resolvable = refusal
         .verdicts
         .iter()
         .filter(|(_, unfit)| !unfit.unresolvable);
-    let nodes: Vec<&NodeView> = resolvable
+    let resolvable_nodes: Vec<&NodeView> = resolvable
         .filter_map(|(name, _)| cluster.node(name))
         .collect();
     // The search stops early once it has `enough` candidates, if one of them violates no budget.
     let (percentage, at_least) = pod.args.min_candidate_nodes;
-    let enough = (nodes.len() * percentage / 100).max(at_least);
+    let enough = (resolvable_nodes.len() * percentage / 100).max(at_least);
     let filters = Filters::new(profile, pod, cluster);
-    let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
-    let (mut found, mut within_budget) = (Vec::new(), false);
-    let (before_start, from_start) = nodes.split_at(start % nodes.len().max(1));
+    let mut node_count_by_reason: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
+    let (mut found, mut has_candidate_within_budget) = (Vec::new(), false);
+    let (before_start, from_start) =
+        resolvable_nodes.split_at(start_offset % resolvable_nodes.len().max(1));
     for node in pod
         .deadline
         .until_expired(from_start.iter().chain(before_start))
     {
         match select_victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
-                within_budget |= victims.violations == 0;
+                has_candidate_within_budget |= victims.violations == 0;
                 found.push(victims);
             }
             Err(node_reasons) => node_reasons
                 .into_iter()
-                .for_each(|reason| *reasons.entry(reason).or_default() += 1),
+                .for_each(|reason| *node_count_by_reason.entry(reason).or_default() += 1),
         }
-        if within_budget && found.len() >= enough {
+        if has_candidate_within_budget && found.len() >= enough {
             break;
         }
     }
     if !found.is_empty() {
         return Ok(found);
     }
-    if refusal.nodes > nodes.len() {
-        reasons.insert(NOT_HELPFUL.into(), refusal.nodes - nodes.len());
+    if refusal.node_count > resolvable_nodes.len() {
+        node_count_by_reason.insert(
+            NOT_HELPFUL.into(),
+            refusal.node_count - resolvable_nodes.len(),
+        );
     }
     Err(format!(
         "0/{} nodes are available:{}",
-        refusal.nodes,
-        counted(&reasons)
+        refusal.node_count,
+        counted(&node_count_by_reason)
     ))
 }
 
@@ -109,7 +114,7 @@ fn select_victims(
     if lowest_priority.is_none_or(|lowest| *lowest >= pod.priority) {
         return Err(vec![NO_VICTIMS.into()]);
     }
-    let mut lower: Vec<_> = node
+    let mut lower_pods: Vec<_> = node
         .pods
         .values()
         .filter(|other| other.priority < pod.priority)
@@ -120,23 +125,26 @@ fn select_victims(
     let mut trial = cluster
         .with_nominated(node, pod)
         .unwrap_or_else(|| node.clone());
-    for other in &lower {
+    for other in &lower_pods {
         trial.trial_remove(&other.name);
     }
     // Preemption cannot help if a filter rejects the node even without all those pods.
     if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
-    // Sort the least important pods first, so that they use up the budgets' allowed disruptions.
-    // The pods for which no disruption is left are *protected*.
-    lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
-    lower.reverse();
-    // Pair each pod with whether it is protected. `rev` puts the most important pods first again.
-    let is_protected = budgets.violations(&lower);
-    let mut to_restore: Vec<_> = is_protected.into_iter().zip(lower).rev().collect();
-    // Put back the protected pods, and then the others. Within each group, the most important pods
-    // come first.
-    to_restore.sort_by_key(|(protected, _)| Reverse(*protected));
+    // Order the pods from the least to the most important, so that the least important ones use up
+    // the disruptions that the PodDisruptionBudgets allow. A pod is more important if it is not
+    // terminating, then if its priority is higher, and then if it is older.
+    let most_important_first =
+        |other: &Arc<PodInfo>| (other.terminating, Reverse(other.priority), other.created);
+    lower_pods.sort_by_key(most_important_first);
+    lower_pods.reverse();
+    let violations = budgets.violations(&lower_pods);
+    // A pod that is put back early is the most likely to stay. So put back first the pods whose
+    // deletion would violate a budget. Within both groups, `rev` and the stable sort put the most
+    // important pods first.
+    let mut to_restore: Vec<_> = violations.into_iter().zip(lower_pods).rev().collect();
+    to_restore.sort_by_key(|(violates_budget, _)| Reverse(*violates_budget));
     for (_, other) in to_restore {
         if pod.deadline.has_passed() {
             return Err(vec![TIMED_OUT.into()]);

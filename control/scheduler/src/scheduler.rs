@@ -2,18 +2,28 @@
 //! of steps, and its outputs are the steps to execute.
 //!
 //! An *attempt* filters and scores the nodes for one pod. A *step* is an API write or an extender
-//! call that follows from an attempt. A pod that needs every kind of step goes through this
-//! sequence:
+//! call that follows from an attempt. A pod with a feasible node takes those of the first four
+//! steps that it needs, in order. The other steps are for a pod that cannot be bound yet.
 //!
 //! ```text
-//! RankByExtenders -> ReserveVolumes -> AllocateDevices -> Bind
+//! step (`Work`)       `Outcome`          effect
+//! RankByExtenders     NodesRanked        extenders filter and score the feasible nodes
+//! ReserveVolumes      VolumesReserved    PersistentVolumeClaims get volumes on the chosen node
+//! AllocateDevices     DevicesAllocated   the chosen devices are written to the ResourceClaims
+//! Bind                Bound              the pod gets its node
+//!
+//! ReviewByExtenders   VictimsReviewed    extenders review the victims of a preemption
+//! Preempt             Preempted          the victims are deleted
+//! ReleaseDevices      DevicesReleased    ResourceClaims lose allocations that block the pod
+//! ReportFailure       Reported           an Event and the pod's status say why it is pending
+//! EmitEvent           Reported           an Event says that the pod waits for its devices
 //! ```
 //!
 //! A pod without a feasible node preempts other pods, or is *parked*: set aside until a change in
 //! the cluster can make it schedulable.
 //!
-//! A `StoredPod` is a pod as the store has it, and a `PodView` holds what the scheduling plugins
-//! need to know about a pod.
+//! A pod appears in four forms: `name` is its [`ObjectName`], `stored` is its entry in the store,
+//! `pod` is the decoded object, and `view` holds what the scheduling plugins need to know about it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -66,9 +76,9 @@ pub struct Scheduler {
     /// The position of the node at which the next search starts.
     search_start: usize,
     /// The pods whose node is chosen, and that wait for their volumes.
-    reservations: Reservations,
+    volume_waits: Reservations,
     /// The pods whose node is chosen, and that wait for their devices.
-    claiming: claiming::Claiming,
+    device_waits: claiming::DeviceWaits,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     victims_in_flight: HashMap<String, Vec<Arc<PodInfo>>>,
     /// Whether an extender call is in flight. Extenders expect one pod at a time. Pods that need no
@@ -97,15 +107,15 @@ impl Scheduler {
     /// Discards all state except the record of which pods have caused panics.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
-        // Drop the quarantined pods' objects.
+        // Drop the quarantined pods' objects, which are loaded again after the reset.
         quarantine.release();
         *self = Scheduler::new(self.config.clone(), self.pod_metrics.metrics.clone());
         self.quarantine = quarantine;
     }
 
-    /// Runs `work`, and blames `pod` if it panics.
-    pub fn blame_panics_on(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
-        let outer = self.pod_in_progress.replace(pod);
+    /// Runs `work`, and blames the pod `name` if it panics.
+    pub fn blame_panics_on(&mut self, name: ObjectName, work: impl FnOnce(&mut Self)) {
+        let outer = self.pod_in_progress.replace(name);
         work(self);
         self.pod_in_progress = outer;
     }
@@ -117,8 +127,8 @@ impl Scheduler {
     pub fn next_due(&self) -> Option<Instant> {
         let due = [
             self.queue.next_due(),
-            self.reservations.next_due(),
-            self.claiming.next_due(),
+            self.volume_waits.next_due(),
+            self.device_waits.next_due(),
             self.quarantine.next_due(),
         ];
         due.into_iter().flatten().min()
@@ -127,10 +137,10 @@ impl Scheduler {
     /// Fails the pods that have waited too long for volumes or devices, and requeues the pods whose
     /// back-off has expired.
     pub fn flush(&mut self, now: Instant) {
-        for name in self.reservations.overdue(now) {
+        for name in self.volume_waits.overdue(now) {
             self.fail_volume_binding(&name, "timed out waiting for the condition", now);
         }
-        self.end_overdue_bindings(now);
+        self.fail_overdue_device_waits(now);
         self.queue.flush(now);
         if self.pending_pods.is_empty() && self.pending_pods.capacity() > SPARE_CAPACITY {
             self.pending_pods.shrink_to_fit();
@@ -182,61 +192,61 @@ impl Scheduler {
     /// if the pod has been deleted. The second decides what happens next to a pod that is pending.
     pub fn process_outcome(
         &mut self,
-        pod: &StoredPod,
+        stored: &StoredPod,
         outcome: Outcome,
         snapshot: &Snapshot,
         now: Instant,
     ) {
         match outcome {
-            Outcome::Allocated(allocation_outcome) => {
-                return self.allocation_finished(pod, allocation_outcome, snapshot, now);
+            Outcome::DevicesAllocated(allocation_outcome) => {
+                return self.allocation_finished(stored, allocation_outcome, snapshot, now);
             }
-            Outcome::Ranked(_) | Outcome::Reviewed(..) => self.is_calling_extender = false,
+            Outcome::NodesRanked(_) | Outcome::VictimsReviewed(..) => {
+                self.is_calling_extender = false
+            }
             Outcome::Preempted => {
-                self.victims_in_flight.remove(pod.uid());
+                self.victims_in_flight.remove(stored.uid());
             }
             _ => {}
         }
-        let name = pod.name();
-        if !self.is_waiting(&name, pod) {
+        let name = stored.name();
+        if !self.is_still_pending(&name, stored) {
             return;
         }
         match outcome {
             // A successful binding is processed when the watch reports it.
-            Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::Allocated(_) => {}
+            Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::DevicesAllocated(_) => {}
             // The binding failed, or deleting victims or allocations has made room for the pod.
-            Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
+            Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::DevicesReleased => {
                 self.retry(&name, now)
             }
             // The reason for a failed attempt was not written. A new attempt reports it again.
+            // `ATTEMPT_FAILURE` is only a label for the metrics.
             Outcome::Reported(Err(_)) => self.queue.requeue(&name, ATTEMPT_FAILURE, now),
-            Outcome::Reserved(result) => self.volume_writes_finished(&name, &result, snapshot, now),
-            Outcome::Ranked(Ok(extender_result)) => {
+            Outcome::VolumesReserved(result) => {
+                self.volume_writes_finished(&name, &result, snapshot, now)
+            }
+            Outcome::NodesRanked(Ok(extender_result)) => {
                 self.attempt(&name, Some(&extender_result), snapshot, now)
             }
-            // The extenders have reviewed the victims of a preemption.
-            Outcome::Reviewed(Ok(proposal), message) => {
-                self.review_finished(pod, proposal, message, snapshot, now)
+            Outcome::VictimsReviewed(Ok(proposal), message) => {
+                self.review_finished(stored, proposal, message, snapshot, now)
             }
-            Outcome::Ranked(Err(why)) | Outcome::Reviewed(Err(why), _) => self.fail(pod, &why, now),
+            Outcome::NodesRanked(Err(why)) | Outcome::VictimsReviewed(Err(why), _) => {
+                self.fail(stored, &why, now)
+            }
         }
     }
 
     /// Whether the pod is still pending. False if a new pod has taken its name.
-    fn is_waiting(&self, name: &ObjectName, pod: &StoredPod) -> bool {
+    fn is_still_pending(&self, name: &ObjectName, stored: &StoredPod) -> bool {
         self.pending_pods
             .get(name)
-            .is_some_and(|view| view.uid == pod.uid())
+            .is_some_and(|view| view.uid == stored.uid())
     }
 
-    /// Runs one scheduling attempt:
-    ///
-    /// 1. Read the pod, its volumes and its device claims from `snapshot`.
-    /// 2. Filter the nodes (`search`). If no node is feasible, `post_filter` takes over.
-    /// 3. If extenders rank nodes for the pod, queue their call and stop. The attempt then runs a
-    ///    second time with `extender_result`, because other pods may have been placed meanwhile.
-    /// 4. Score the feasible nodes, and pick one (`best`).
-    /// 5. Hold the pod's volumes, devices and resources on that node, and queue the first write.
+    /// Runs one scheduling attempt. `extender_result` is `None`, except when the attempt is
+    /// repeated with the extenders' ranking.
     fn attempt(
         &mut self,
         name: &ObjectName,
@@ -244,6 +254,7 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
+        // 1. Read the pod, its volumes and its ResourceClaims.
         let Some((stored, pod, profile)) = self.read_pending_pod(name, snapshot) else {
             // The pod was bound, deleted or replaced, and the watch has not reported that yet.
             return self.retry(name, now);
@@ -251,8 +262,9 @@ impl Scheduler {
         self.pod_metrics.begin(name, &profile);
         let mut view = profile.view(&pod, snapshot);
         view.deadline = Deadline::for_attempt();
+        // A volume that was chosen (*promised*) for another pod is not available.
         let volumes = Volumes::read(&pod, snapshot, &|volume| {
-            self.reservations.is_promised(volume)
+            self.volume_waits.is_promised(volume)
         });
         match volumes {
             Ok(volumes) => view.volumes = volumes,
@@ -260,7 +272,7 @@ impl Scheduler {
         }
         if profile.filters_by(devices::PLUGIN) && view.may_need_devices() {
             // If an earlier attempt left a claim for extended resources, delete that claim first.
-            if self.discard_leftovers(&stored, snapshot) {
+            if self.delete_leftover_claims(&stored, snapshot) {
                 return;
             }
             view.devices = Devices::read(
@@ -268,10 +280,12 @@ impl Scheduler {
                 &view.requests,
                 view.args.binding_timeout,
                 snapshot,
-                &|claim| self.claiming.is_pending(claim),
+                &|claim| self.device_waits.is_unwritten(claim),
             );
             view.devices.limit_time(view.deadline);
         }
+
+        // 2. Filter the nodes. If none is feasible, `post_filter` preempts or parks the pod.
         let began = Instant::now();
         let filtered = search(
             &profile,
@@ -294,12 +308,15 @@ impl Scheduler {
             return self.fail(&stored, TIMED_OUT, now);
         }
         if let Some(error) = view.devices.error() {
-            return self.selector_failed(&stored, view, &error, now);
+            return self.cel_selector_failed(&stored, view, &error, now);
         }
         let feasible = match filtered {
             Ok(feasible) => feasible,
             Err(why) => return self.post_filter(&stored, &profile, view, &why, snapshot, now),
         };
+
+        // 3. If extenders rank nodes for the pod, queue their call and stop. The whole attempt is
+        // repeated with their result, because other pods may be placed in the meantime.
         if extender_result.is_none() {
             // The next search starts after the nodes that this one has evaluated.
             self.search_start = self.search_start.wrapping_add(feasible.evaluated);
@@ -312,6 +329,8 @@ impl Scheduler {
                 return self.push_step(&stored, Work::RankByExtenders(nodes));
             }
         }
+
+        // 4. Score the feasible nodes, and pick the best one.
         let break_tie = &mut |tied_nodes| caravel_host::random::range(0..tied_nodes);
         let began = Instant::now();
         let node = best(
@@ -325,12 +344,14 @@ impl Scheduler {
         self.pod_metrics
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
+
+        // 5. Hold the pod's volumes, devices and resources on that node, and queue the first write.
         // Unbound `WaitForFirstConsumer` claims must be bound to volumes on this node before the
         // pod is bound.
         let volume_work = if view.volumes.need_binding() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;
-            self.reservations.begin(
+            self.volume_waits.begin(
                 name.clone(),
                 stored.clone(),
                 node.name.clone(),
@@ -344,7 +365,7 @@ impl Scheduler {
         let node_name = node.name.clone();
         self.hold_devices(&view, &node_name);
         let work = volume_work.unwrap_or_else(|| self.step_after_volumes(&pod, node_name.clone()));
-        // Assume the pod in the cache, and requeue the pods that its placement can help.
+        // Count the pod as placed (*assume* it), and requeue the pods that its placement can help.
         self.update_cached_pod(name, now, |cluster| cluster.assume(&view, &node_name));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
@@ -358,19 +379,19 @@ impl Scheduler {
         snapshot: &Snapshot,
     ) -> Option<(StoredPod, Arc<Pod>, Arc<Profile>)> {
         let (stored, decoded) = StoredPod::get(snapshot, name)?;
-        if !pod::needs_node(&decoded) || !self.is_waiting(name, &stored) {
+        if !pod::needs_node(&decoded) || !self.is_still_pending(name, &stored) {
             return None;
         }
         let profile = self.config.profile(&decoded)?.clone();
         Some((stored, decoded, profile))
     }
 
-    fn push_step(&mut self, pod: &StoredPod, work: Work) {
+    fn push_step(&mut self, stored: &StoredPod, work: Work) {
         if matches!(work, Work::RankByExtenders(_) | Work::ReviewByExtenders(..)) {
             self.is_calling_extender = true;
         }
         self.queued_steps.push_back(Step {
-            pod: pod.clone(),
+            pod: stored.clone(),
             work,
         });
     }
@@ -382,33 +403,33 @@ impl Scheduler {
         self.queue.failed(name, now);
     }
 
-    fn fail(&mut self, pod: &StoredPod, message: &str, now: Instant) {
-        self.retry(&pod.name(), now);
-        self.report(pod, reporting::ERROR, message);
+    fn fail(&mut self, stored: &StoredPod, message: &str, now: Instant) {
+        self.retry(&stored.name(), now);
+        self.report(stored, reporting::ERROR, message);
     }
 
     /// Queues the Event and the status update that say why the pod is not scheduled.
-    fn report(&mut self, pod: &StoredPod, reason: &str, message: &str) {
+    fn report(&mut self, stored: &StoredPod, reason: &str, message: &str) {
         let result = if reason == reporting::ERROR {
             "error"
         } else {
             "unschedulable"
         };
-        self.pod_metrics.finish(&pod.name(), result);
-        let nominated = self.cluster.nomination(&pod.name());
-        let decoded = pod.decode();
-        let updated = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
+        self.pod_metrics.finish(&stored.name(), result);
+        let nominated = self.cluster.nomination(&stored.name());
+        let pod = stored.decode();
+        let updated = reporting::unscheduled(&pod, reason, message, nominated, time::now());
         // The update waits in a queue, where a copy of a large pod would take much memory. So for a
         // large pod, it holds only a reference to the store's entry and the new status.
         let update = updated.map(|updated| {
-            if pod.is_small() {
+            if stored.is_small() {
                 Action::update_status(&updated)
             } else {
-                Action::update_stored_status(pod.entry.clone(), updated.status)
+                Action::update_stored_status(stored.entry.clone(), updated.status)
             }
         });
-        let event = Box::new(reporting::failed(&decoded, message));
-        self.push_step(pod, Work::ReportFailure(event, Vec::from_iter(update)));
+        let event = Box::new(reporting::failed(&pod, message));
+        self.push_step(stored, Work::ReportFailure(event, Vec::from_iter(update)));
     }
 }
 

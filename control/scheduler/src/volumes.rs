@@ -324,7 +324,7 @@ impl Volumes {
 
     /// How well the pod's new local-path volumes fit on this node's disks: the worst result of any
     /// of them.
-    pub fn fit(&self, node: Location<'_>) -> Fit {
+    pub fn disk_rank(&self, node: Location<'_>) -> Fit {
         let fits = self.fit_of_each_request(node, &self.choose(node).unwrap_or_default());
         fits.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Fits)
     }

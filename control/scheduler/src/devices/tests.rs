@@ -36,6 +36,7 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
 /// - `NODE CLAIM [& CLAIM] => EXPECTED`, which allocates the claims of one pod on that node.
 ///   `EXPECTED` is a list of `REQUEST=DEVICE[:CAPACITY]`, an error message, or `none` if there are
 ///   not enough devices. Allocated devices stay in use for the following lines.
+/// - `# TEXT`, which is a comment.
 ///
 /// In a claim, `ONE` stands for a request `r` for any one device, and `ANY` for the DeviceClass
 /// that selects all devices. All devices have the driver `d.io`. By default, each slice is a pool
@@ -52,6 +53,7 @@ fn play(script: &str) -> Vec<AllocationResult> {
         let (verb, rest) = line.trim().split_once(' ').unwrap();
         let name = format!("o{number}");
         match verb {
+            "#" => {}
             "slice" => {
                 let mut base = json!({"driver": "d.io", "pool": {"name": name, "generation": 1, "resourceSliceCount": 1}});
                 let placement_fields = ["allNodes", "nodeSelector", "perDevice"];
@@ -156,8 +158,6 @@ fn show(allocation: &AllocationResult) -> String {
 
 #[test]
 fn counts_selectors_and_admin_access() {
-    // The first allocation leaves `b` to the claim that needs a big device. After it, only admin
-    // access can get all devices, and that access does not use up `d`.
     play(
         "slice devices: [{name: a}, {name: b, attributes: {big: {bool: true}}}, {name: c}, {name: d}]
         class big selectors: [{cel: {expression: \"has(device.attributes['d.io'].big)\"}}]
@@ -167,7 +167,9 @@ fn counts_selectors_and_admin_access() {
         n1 requests: [{name: r, exactly: {deviceClassName: x}}] => request r: device class x does not exist
         n1 requests: [{name: r, exactly: {ANY, derivedAttributes: [{name: a, expression: b}]}}] => request r: derivedAttributes is not supported
         n1 requests: [{name: r, exactly: {ANY, selectors: [{cel: {expression: \"device.attributes['d.io'].big\"}}]}}] => claim ns/c0: selector #0: CEL runtime error: no such key: big
+        # The first claim leaves `b` to the second, which needs a big device.
         n1 requests: [{name: r, exactly: {ANY, count: 2}}] & requests: [{name: s, exactly: {deviceClassName: big}}] => r=a r=c & s=b
+        # Only admin access can now get all devices, and it does not use up `d`.
         n1 requests: [{name: r, exactly: {ANY, allocationMode: All}}] => none
         n1 requests: [{name: r, exactly: {ANY, allocationMode: All, adminAccess: true}}] => r=a r=b r=c r=d
         n1 ONE & ONE => none
@@ -178,14 +180,18 @@ fn counts_selectors_and_admin_access() {
 
 #[test]
 fn constraints_and_alternatives() {
-    // Only the NUMA node 1 has three devices, so the third claim gets those, with its alternative
-    // `two`. That leaves `a`, `x` and `d`, of which no two are on distinct NUMA nodes. The last
-    // claim therefore falls back to `other`, which has no constraint.
+    // The NUMA node 0 has `a` and `d`, and the NUMA node 1 has `b`, `c` and `e`. `x` has none.
     play(
         "slice devices: [{name: a, attributes: {numa: {int: 0}}}, {name: x}, {name: b, attributes: {numa: {int: 1}}}, {name: c, attributes: {d.io/numa: {int: 1}}}, {name: d, attributes: {numa: {int: 0}}}, {name: e, attributes: {numa: {int: 1}}}]
+        # There are only two distinct NUMA nodes.
         n1 requests: [{name: r, exactly: {ANY, count: 3}}], constraints: [{distinctAttribute: d.io/numa}] => none
+        # No device has the attribute in this domain.
         n1 requests: [{name: r, exactly: {ANY, count: 2}}], constraints: [{matchAttribute: e.com/numa}] => none
+        # No NUMA node has four devices for `r` and one for `s`. The NUMA node 1 has three
+        # devices, which is enough for the alternative `two` and for `s`.
         n1 requests: [{name: r, firstAvailable: [{name: four, ANY, count: 4}, {name: two, ANY, count: 2}]}, {name: s, exactly: {ANY}}], constraints: [{matchAttribute: d.io/numa}] => r/two=b r/two=c s=e
+        # `a`, `x` and `d` are left, and no two of them are on distinct NUMA nodes. So `r` falls
+        # back to `other`, to which the constraint does not apply.
         n1 requests: [{name: r, firstAvailable: [{name: two, ANY, count: 2}, {name: other, ANY, count: 2}]}], constraints: [{requests: [r/two], distinctAttribute: d.io/numa}] => r/other=a r/other=x",
     );
 }
@@ -252,9 +258,7 @@ fn partitions_share_counters_across_nodes() {
 
 #[test]
 fn consumable_capacity() {
-    // A device's `requestPolicy` rounds a request up, has a maximum (4Gi here, so `huge` never
-    // fits), and supplies a default. The device `a` has 8Gi. `small` and `odd` take 1Gi + 3Gi, so
-    // the 5Gi of `large` and `small` do not fit. Two default requests of 2Gi take the rest.
+    // A device's `requestPolicy` rounds a request up, has a maximum, and supplies a default.
     let wants = |amount| {
         format!(
             "requests: [{{name: r, exactly: {{ANY, capacity: {{requests: {{memory: {amount}}}}}}}}}]"
@@ -263,14 +267,18 @@ fn consumable_capacity() {
     let [small, odd, large, huge] = ["1Mi", "2500Mi", "4Gi", "5Gi"].map(wants);
     play(&format!(
         "slice devices: [{{name: a, allowMultipleAllocations: true, capacity: {{memory: {{value: 8Gi, requestPolicy: {{default: 2Gi, validRange: {{min: 1Gi, max: 4Gi, step: 1Gi}}}}}}}}}}]
+        # `a` has 8Gi, but one request may take at most 4Gi.
         n1 {huge} => none
         n1 {small} & {odd} => r=a:1Gi & r=a:3Gi
+        # 4Gi are left, which is too little for 4Gi + 1Gi, but enough for the default twice.
         n1 {large} & {small} => none
         n1 ONE & ONE => r=a:2Gi & r=a:2Gi
         n1 {small} => none
         slice devices: [{{name: no-memory}}, {{name: little, capacity: {{memory: {{value: 1Gi}}}}}}, {{name: whole, capacity: {{memory: {{value: 6Gi}}}}}}]
+        # These devices cannot be shared, so the request takes a whole one that is large enough.
         n1 {large} => r=whole
         slice devices: [{{name: b, allowMultipleAllocations: true, capacity: {{memory: {{value: 9Gi, requestPolicy: {{default: 1Gi, validValues: [1Gi, 4Gi]}}}}}}}}]
+        # `b` rounds a request up to 1Gi or 4Gi, and refuses a larger one.
         n1 {huge} => none
         n1 {odd} => r=b:4Gi"
     ));
@@ -279,9 +287,7 @@ fn consumable_capacity() {
 /// The search for devices has a step limit, and skips combinations that cannot succeed.
 #[test]
 fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
-    // There are 64 devices. `half` is true for 31 of them, and `pair` has 20 different values. The
-    // first claim can never be satisfied, and its search times out. The other searches must finish
-    // without trying every combination. The last one needs 33 devices, when only 32 are left.
+    // There are 64 devices. `half` is true for 31 of them, and `pair` has 20 different values.
     let devices = (0..64).map(|n| {
         format!(
             "{{name: d{n}, attributes: {{half: {{bool: {}}}, pair: {{int: {}}}}}}}",
@@ -296,9 +302,12 @@ fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
         .join(" ");
     play(&format!(
         "slice devices: [{devices}]
+        # No 21 devices have distinct values, so the search reaches its step limit.
         n1 requests: [{{name: r, exactly: {{ANY, count: 21}}}}], constraints: [{{distinctAttribute: d.io/pair}}] => timed out trying to allocate devices
+        # The other searches must finish without trying every combination.
         n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}, {{name: s, exactly: {{ANY, selectors: [{{cel: {{expression: 'false'}}}}]}}}}] => none
         n1 requests: [{{name: r, exactly: {{ANY, count: 32}}}}], constraints: [{{matchAttribute: d.io/half}}] => {first_32_not_in_half}
+        # These claims need 33 devices, and only 32 are left.
         n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}] & requests: [{{name: r, exactly: {{ANY, count: 17}}}}] => none"
     ));
 }
@@ -406,9 +415,15 @@ fn init_containers_reuse_the_devices_of_other_containers_for_an_extended_resourc
                 users.join(",")
             )
         });
-    // An init container exits before the later containers start, so it can reuse their devices.
-    // After that reuse, `early` still lacks 1 device and `late` lacks 3, so they share 3 more.
-    // Each line has a request's name, its number of devices, and the containers that use it.
+    // An init container exits before the later containers start, so it can reuse their devices:
+    //
+    // - `early` needs 4: 1 of `side`, 2 of `main`, and 1 more.
+    // - `late` needs 5: 2 of `main`, and 3 more. The sidecar `side` is already running by then.
+    // - `small` needs 1, which it takes from `main`.
+    //
+    // `early` and `late` run one after the other, so they share one request for 3 more devices.
+    // Each line has a request's name, its number of devices, and the containers that use it. The
+    // name has a container's position, counted from 0: `side` is 1, `late` is 2, and `main` is 4.
     assert_eq!(
         requests.collect::<Vec<_>>(),
         [

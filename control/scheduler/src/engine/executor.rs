@@ -103,8 +103,12 @@ impl StepExecutor {
         let extenders = &self.config.extenders;
         match work {
             Work::Bind(node) => Outcome::Bound(self.bind_and_report(&pod, &node).await),
-            Work::ReserveVolumes(actions) => Outcome::Reserved(self.write_all(actions).await),
-            Work::AllocateDevices(grants) => Outcome::Allocated(self.claim(&pod, grants).await),
+            Work::ReserveVolumes(actions) => {
+                Outcome::VolumesReserved(self.write_all(actions).await)
+            }
+            Work::AllocateDevices(grants) => {
+                Outcome::DevicesAllocated(self.claim(&pod, grants).await)
+            }
             Work::ReleaseDevices(actions) => {
                 let result = self.write_all(actions).await;
                 if let Err(error) = result
@@ -115,7 +119,7 @@ impl StepExecutor {
                         &format!("releasing resource claims: {error}"),
                     ));
                 }
-                Outcome::Released
+                Outcome::DevicesReleased
             }
             Work::EmitEvent(event) => {
                 self.emit(*event);
@@ -139,10 +143,10 @@ impl StepExecutor {
                 }
                 Outcome::Preempted
             }
-            Work::RankByExtenders(nodes) => Outcome::Ranked(
+            Work::RankByExtenders(nodes) => Outcome::NodesRanked(
                 extender::rank(extenders, &pod, nodes, &self.store.snapshot()).await,
             ),
-            Work::ReviewByExtenders(proposal, message) => Outcome::Reviewed(
+            Work::ReviewByExtenders(proposal, message) => Outcome::VictimsReviewed(
                 extender::review(extenders, &pod, proposal, &self.store.snapshot()).await,
                 message,
             ),

@@ -144,7 +144,7 @@ async fn schedule(context: StepExecutor) {
 async fn await_claim_writes(steps: &mut JoinSet<StepResult>, mut pending: usize) {
     while pending > 0 {
         match steps.join_next().await {
-            Some(Ok((_pod, Ok(Outcome::Allocated(_))))) => pending -= 1,
+            Some(Ok((_pod, Ok(Outcome::DevicesAllocated(_))))) => pending -= 1,
             Some(_other_step) => {}
             None => return,
         }

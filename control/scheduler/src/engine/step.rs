@@ -47,14 +47,14 @@ pub enum Work {
 /// The result of a step.
 pub enum Outcome {
     Bound(Result<(), ApiError>),
-    Reserved(Result<(), ApiError>),
+    VolumesReserved(Result<(), ApiError>),
     Reported(Result<(), ApiError>),
-    Allocated(AllocationOutcome),
-    Released,
+    DevicesAllocated(AllocationOutcome),
+    DevicesReleased,
     Preempted,
-    Ranked(Result<ExtenderResult, String>),
+    NodesRanked(Result<ExtenderResult, String>),
     /// The second field repeats the string of `Work::ReviewByExtenders`.
-    Reviewed(Result<Proposal, String>, String),
+    VictimsReviewed(Result<Proposal, String>, String),
 }
 
 /// The outcome of [`Work::AllocateDevices`].

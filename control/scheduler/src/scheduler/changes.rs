@@ -48,13 +48,13 @@ impl Scheduler {
         now: Instant,
     ) {
         let is_volume = is_of_kind::<PersistentVolume>(entry);
-        for name in self.reservations.waiting() {
+        for name in self.volume_waits.waiting() {
             // If the change names no claim, as for a StorageClass, any pod with a claim counts.
             let uses_claim = self
                 .pending_pods
                 .get(&name)
                 .is_some_and(|view| view.uses_claim(affected_claim.as_ref()));
-            let reservation = self.reservations.get(&name);
+            let reservation = self.volume_waits.get(&name);
             let has_reserved_volume = is_volume
                 && reservation
                     .is_some_and(|reservation| reservation.volumes.contains(&entry.meta.name));
@@ -70,9 +70,9 @@ impl Scheduler {
         let name = &entry.meta.name;
         if deleted {
             self.cluster.remove_node(name);
-            for pod in self.reservations.waiting() {
+            for pod in self.volume_waits.waiting() {
                 if self
-                    .reservations
+                    .volume_waits
                     .get(&pod)
                     .is_some_and(|reservation| reservation.node == *name)
                 {
@@ -257,11 +257,11 @@ impl Scheduler {
     /// bound.
     pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
         // Existing volumes that were reserved for this pod may now suit a parked pod.
-        let ended = self.reservations.end(name);
+        let ended = self.volume_waits.end(name);
         if ended.is_some_and(|reservation| !reservation.volumes.is_empty()) {
             self.requeue(Change::Storage(None), now);
         }
-        self.release_devices(name, now);
+        self.abandon_held_devices(name, now);
         self.update_cached_pod(name, now, |cluster| cluster.forget(name));
     }
 

@@ -53,7 +53,7 @@ impl Scheduler {
                 budgets.spend(victim);
             }
             // Start the search for candidate nodes at a random position.
-            let start = caravel_host::random::range(0..=refusal.nodes);
+            let start = caravel_host::random::range(0..=refusal.node_count);
             let search = candidates(profile, &view, &self.cluster, refusal, &budgets, start);
             if search.is_err() {
                 self.drop_nomination(&view.name, now);

@@ -21,9 +21,9 @@ impl Scheduler {
         now: Instant,
     ) {
         match result {
-            _ if self.reservations.get(name).is_none() => {}
+            _ if self.volume_waits.get(name).is_none() => {}
             Ok(()) => {
-                self.reservations.mark_written(name);
+                self.volume_waits.mark_written(name);
                 self.check_volumes(name, snapshot, now);
             }
             // The decision was based on stale objects.
@@ -35,7 +35,7 @@ impl Scheduler {
     /// If the pod's claims are all bound, queues the next step towards binding the pod. If a claim
     /// cannot be bound, fails the scheduling attempt. Otherwise the pod keeps waiting.
     pub(super) fn check_volumes(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
-        let Some(reservation) = self.reservations.get(name) else {
+        let Some(reservation) = self.volume_waits.get(name) else {
             return;
         };
         let binding_outcome = match self.cluster.node(&reservation.node) {
@@ -47,7 +47,7 @@ impl Scheduler {
         match binding_outcome {
             None => {}
             Some(Ok(())) => {
-                if let Some(Reservation { pod, node, .. }) = self.reservations.end(name) {
+                if let Some(Reservation { pod, node, .. }) = self.volume_waits.end(name) {
                     let work = self.step_after_volumes(&pod.decode(), node);
                     self.push_step(&pod, work);
                 }
@@ -59,7 +59,7 @@ impl Scheduler {
     /// Fails the attempt because the pod cannot get its volumes on this node. The pod is retried.
     pub(super) fn fail_volume_binding(&mut self, name: &ObjectName, why: &str, now: Instant) {
         if let Some(pod) = self
-            .reservations
+            .volume_waits
             .get(name)
             .map(|reservation| reservation.pod.clone())
         {

@@ -405,7 +405,7 @@ async fn a_slow_extender_delays_only_its_own_pods() {
         ..ExtenderResult::default()
     };
     // The extender accepts `a`, but the second attempt must notice that `a` has become full.
-    fixture.finish_step("g1", Outcome::Ranked(Ok(extender_result)));
+    fixture.finish_step("g1", Outcome::NodesRanked(Ok(extender_result)));
     fixture
         .play("= g1 waits, g2 waits\ndelete p\n= g1 calls extenders")
         .await;

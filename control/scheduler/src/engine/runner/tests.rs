@@ -50,6 +50,7 @@ impl TestCluster {
         self.executor.put(&node).await.unwrap();
     }
 
+    /// Creates a pending pod in the namespace `ns`.
     async fn create_pod(&self, name: &str, cpu: &str, priority: i32) {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
@@ -145,13 +146,13 @@ async fn pods_that_do_not_fit_together_are_not_bound_together() {
     for name in ["p1", "p2", "p3"] {
         cluster.create_pod(name, ONE_CPU, DEFAULT_PRIORITY).await;
     }
-    let placed = || {
+    let bound_count = || {
         ["p1", "p2", "p3"]
             .iter()
             .filter(|name| cluster.pod_json(name)["spec"]["nodeName"].is_string())
             .count()
     };
-    let refused = || {
+    let unschedulable_count = || {
         ["p1", "p2", "p3"]
             .iter()
             .filter(|name| {
@@ -161,7 +162,7 @@ async fn pods_that_do_not_fit_together_are_not_bound_together() {
     };
     cluster
         .wait_until("two are bound and one is unschedulable", || {
-            placed() == 2 && refused() == 1
+            bound_count() == 2 && unschedulable_count() == 1
         })
         .await;
     cluster.stop().await;
@@ -290,7 +291,7 @@ async fn a_claim_gets_the_smallest_volume_even_if_that_has_extra_access_modes() 
 }
 
 /// The number of panics that Events report.
-fn panics(cluster: &TestCluster) -> i32 {
+fn reported_panics(cluster: &TestCluster) -> i32 {
     let snapshot = cluster.store.snapshot();
     let events = snapshot
         .all::<k8s_openapi::api::core::v1::Event>(None)
@@ -311,7 +312,7 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
         cluster.create_pod(name, ONE_CPU, DEFAULT_PRIORITY).await;
         // The pod is tried after 0, 10 and 30 seconds.
         sleep(Duration::from_secs(45)).await;
-        assert_eq!(panics(&cluster), 3, "{name}");
+        assert_eq!(reported_panics(&cluster), 3, "{name}");
         cluster.create_pod("good", ONE_CPU, DEFAULT_PRIORITY).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n", "{name}");
@@ -324,29 +325,33 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
 async fn many_panicking_pods_delay_only_their_namespace() {
     let cluster = TestCluster::start().await;
     cluster.create_node("n", ONE_CPU).await;
-    let put = async |name: String, node: Option<&str>| {
+    let create_in_bad_namespace = async |name: String, node: Option<&str>| {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "bad", "uid": name},
             "spec": {"priority": 9, "nodeName": node, "schedulerName": "default-scheduler", "containers": [{"name": "c"}]},
         });
         cluster.executor.put(&pod).await.unwrap();
     };
-    put("panic-in-change".to_owned(), Some("n")).await;
+    // This pod is bound already. A bound pod is set aside only after its second panic, because the
+    // scheduler would otherwise consider its resources free. So it panics twice at once.
+    create_in_bad_namespace("panic-in-change".to_owned(), Some("n")).await;
+    // The first of these pending pods to panic pauses the namespace, so the other 19 wait.
     for number in 0..20 {
-        put(format!("panic-in-attempt-{number}"), None).await;
+        create_in_bad_namespace(format!("panic-in-attempt-{number}"), None).await;
     }
+    // `good` is in the namespace `ns`, so the pause does not delay it.
     cluster.create_pod("good", ONE_CPU, DEFAULT_PRIORITY).await;
     sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n");
     assert_eq!(
-        panics(&cluster),
+        reported_panics(&cluster),
         3,
         "two on the bound pod, and one on a pending pod"
     );
     cluster.stop().await;
 }
 
-/// Refuses each status update that runs on an async worker.
+/// An executor that refuses a status update unless it was offloaded from the async workers.
 struct OffloadedOnly(Arc<FakeExecutor>);
 
 #[async_trait::async_trait]
@@ -373,7 +378,9 @@ impl Executor for OffloadedOnly {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_pod_with_a_long_string_is_written_off_the_worker_threads() {
     let cluster = TestCluster::start_with(|executor| Arc::new(OffloadedOnly(executor))).await;
-    // The pod is slow to encode, but not large. There is no node, so its status is updated.
+    // With over 128 KiB of JSON, the pod counts as slow to encode. It takes under 1 MiB once
+    // decoded, so `Entry::is_large` is false and cannot be the reason for the offloading. There is
+    // no node, so the scheduler updates the pod's status.
     let text = "x".repeat(200_000);
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "ns", "uid": "p"},

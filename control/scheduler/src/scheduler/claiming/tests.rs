@@ -86,7 +86,7 @@ impl Fixture {
     fn finish_write(&mut self, pod: &StoredPod, allocation_outcome: AllocationOutcome) {
         self.scheduler.process_outcome(
             pod,
-            Outcome::Allocated(allocation_outcome),
+            Outcome::DevicesAllocated(allocation_outcome),
             &self.store.snapshot(),
             self.now,
         );
