@@ -1,11 +1,14 @@
 //! Lists a server's *components*: the named loops that the supervisor runs. The list has two parts,
 //! [`in_memory`] and [`with_io`]. The simulated cluster of the tests runs only [`in_memory`].
 //!
-//! A component that fails is restarted, unless it is *essential*: then the server exits. So a loop
-//! that reads API objects is never essential, because one bad object could stop every server.
+//! - `essential`: if it fails, the server exits. A loop that reads API objects is never essential,
+//!   because one bad object could stop every server.
+//! - `restarting`: if it fails, it is restarted. Its arguments are a name, its inputs, and the
+//!   function that runs on them.
+//! - `while_leader`: like `restarting`, but it runs only on the Raft leader, and gets the leader's
+//!   term as `epoch`.
 //!
-//! A `while_leader` component runs only on the Raft leader, and gets the leader's term as `epoch`.
-//! A `graceful` one gets time to finish at shutdown. A `finite` one may return without being
+//! A `graceful` component gets time to finish at shutdown. A `finite` one may return without being
 //! restarted.
 
 use crate::authority::ca_follower::CaReloader;
@@ -45,7 +48,6 @@ pub(crate) fn in_memory(
     } = server;
     let store = api.store();
     let quota = QuotaMonitor::new(api.clone(), config, &server.registry)?;
-    // A component that can restart has a name, its inputs, and the function that runs on them.
     Ok(vec![
         Component::essential("raft", quorum::until_store_fails(store.clone())),
         Component::while_leader(
@@ -78,11 +80,14 @@ pub(crate) fn in_memory(
                 executor: executor.clone(),
                 api: executor.clone(),
                 tuning: config.cluster.autoscaler(),
+                // The component "metrics-gathering" owns the history of the autoscaler's decisions,
+                // and signals changes in load.
                 timelines: gathering.timelines(),
                 signals: gathering.signals(),
             },
             AutoscalerController::run,
         ),
+        // Scrapes the nodes' metrics.
         Component::while_leader(
             "metrics-gathering",
             store.leadership(),
@@ -107,6 +112,7 @@ pub(crate) fn in_memory(
             |quota| async move { quota.lock().await.run().await },
         ),
         Component::restarting("api-housekeeping", api.clone(), ApiServer::run_housekeeping),
+        // Streams Services, EndpointSlices and Nodes to all nodes.
         Component::restarting(
             "node-feed-publisher",
             server.node_feed.clone(),
@@ -133,7 +139,7 @@ pub(crate) fn with_io(
     let Quorum {
         store, membership, ..
     } = quorum;
-    let peer = PeerCertificate {
+    let peer_certificate = PeerCertificate {
         store: store.clone(),
         transport: quorum.transport(),
         port: quorum.port(),
@@ -169,13 +175,16 @@ pub(crate) fn with_io(
             ),
             |(written, store, authority)| kubeconfig::follow(written, store, authority),
         ),
-        Component::restarting("clocks", peer.clone(), |peer| peer.clocks().follow()),
+        Component::restarting("clocks", peer_certificate.clone(), |peer| {
+            peer.clocks().follow()
+        }),
         Component::restarting(
             "certificates",
             CaReloader {
                 api: api.clone(),
                 authority: authority.clone(),
-                peer,
+                peer: peer_certificate,
+                // The warnings about nodes whose certificate renewal was refused.
                 refusals: server.refusals.clone(),
                 node_token: config.node_token_path(),
             },
@@ -196,6 +205,7 @@ pub(crate) fn with_io(
                     .await;
             },
         ),
+        // Raises the version of the Raft log's formats once every server supports a newer one.
         Component::restarting("raft-level", membership.clone(), level::follow),
     ];
     // A server may hold the API's virtual IP only while it is in contact with a quorum.

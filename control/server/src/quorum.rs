@@ -2,19 +2,11 @@
 //! or returns to its cluster after a restart. At shutdown, a leader transfers the leadership.
 //!
 //! The [`Enrollment`] is a file outside the data directory that says which member of which cluster
-//! this server is. The server is *admitted* once its first start has finished.
+//! this server is. The *founder* is the server that creates the cluster. A server is *admitted*
+//! once its first start has finished.
 //!
-//! [`open`] chooses the [`Start`] from the data directory and the enrollment, and opens the store
-//! accordingly. Raft itself is in the store's crate. The usual cases:
-//!
-//! ```text
-//! store     enrollment      --join    start
-//! exists    any             any       Return
-//! absent    none            no        Create
-//! absent    any             yes       RequestId, then a restart
-//! empty     not admitted    any       Join
-//! absent    admitted        no        error: the disk was lost
-//! ```
+//! The entry point is [`open`]. It lets [`decide`] choose the kind of [`Start`], and opens the
+//! store accordingly. Raft itself is in the store's crate.
 
 pub mod contact;
 pub mod enrollment;
@@ -70,23 +62,22 @@ pub(crate) enum Start {
     Create,
     /// Continue a join: the server has an ID, but is not admitted yet.
     Join(Enrollment),
-    /// Begin a join, by requesting an ID from the cluster.
+    /// Begin a join, by requesting an ID from the cluster. The process then restarts.
     RequestId,
     /// Restart with the existing store.
     Return(Option<Enrollment>),
 }
 
-/// The state of the data directory.
+/// The state of the store's directory, which is `db` in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disk {
+pub(crate) enum StoreDir {
     Absent,
-    /// The store's directory exists, but is empty. A joining server creates the directory when it
-    /// gets its ID.
+    /// A joining server creates the empty directory when it gets its ID.
     Empty,
     HasStore,
 }
 
-impl Disk {
+impl StoreDir {
     pub fn of(data_dir: &Path) -> Self {
         let dir = data_dir.join("db");
         // A partly created store counts too.
@@ -100,18 +91,27 @@ impl Disk {
     }
 }
 
-/// Chooses the kind of start.
+/// Chooses the kind of start. The first row that matches applies:
+///
+/// ```text
+/// store's directory   enrollment                      --join   start
+/// has a store         any                             any      Return
+/// absent              any                             yes      RequestId
+/// absent or empty     admitted                        no       error: the store was lost
+/// absent or empty     neither admitted nor founder    any      Join
+/// empty               any other, or none              yes      RequestId
+/// absent or empty     founder, not admitted; or none  no       Create
+/// ```
 pub(crate) fn decide(
-    disk: Disk,
+    store_dir: StoreDir,
     enrollment: Option<Enrollment>,
     has_join_flag: bool,
 ) -> Result<Start> {
-    Ok(match (disk, enrollment) {
-        (Disk::HasStore, enrollment) => Start::Return(enrollment),
-        // The data directory is missing, so request a new ID even if an enrollment exists. The old
-        // ID may have been removed, be bound to the old disk, or belong to a cluster from before a
-        // restore.
-        (Disk::Absent, _) if has_join_flag => Start::RequestId,
+    Ok(match (store_dir, enrollment) {
+        (StoreDir::HasStore, enrollment) => Start::Return(enrollment),
+        // Request a new ID even if an enrollment exists. The old ID may have been removed, be bound
+        // to the old disk, or belong to a cluster from before a restore.
+        (StoreDir::Absent, _) if has_join_flag => Start::RequestId,
         // A member has lost its store.
         (_, Some(enrollment)) if enrollment.admitted && !has_join_flag => bail!(
             "this machine is server {} of cluster {}, but its data directory is empty. A server without its disk must not come \
@@ -121,11 +121,11 @@ pub(crate) fn decide(
             enrollment.cluster,
             enrollment.id
         ),
-        // The server has received its ID from an existing cluster, but has not created its store
-        // yet. (A `founder` is the server that creates a cluster.)
+        // The server has received its ID from a cluster, but has not created its store yet.
         (_, Some(enrollment)) if !enrollment.admitted && !enrollment.founder => {
             Start::Join(enrollment)
         }
+        // A new machine, or a member that has lost its store, joins as a new server.
         _ if has_join_flag => Start::RequestId,
         // This is a new machine, or one that did not finish creating a cluster.
         _ => Start::Create,
@@ -153,7 +153,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let etc = &config.etc_dir;
     let data_dir_lock = caravel_host::blocking(|| Datastore::lock(config))?;
     let start = decide(
-        Disk::of(&config.data_dir),
+        StoreDir::of(&config.data_dir),
         Enrollment::load(etc)?,
         config.join.is_some(),
     )?;
@@ -253,60 +253,6 @@ fn save_as_admitted(etc: &Path, store: &Store, earlier: Option<&Enrollment>) -> 
         created_by: enrollment::creator(etc),
     };
     admitted.save(etc)
-}
-
-/// Why this server can no longer take part in the quorum.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum QuorumError {
-    #[error("{0}")]
-    Store(String),
-    #[error(
-        "this server was removed from the cluster. To let it join again as a new one: move its data directory away, and \
-         start it with --join URL --token TOKEN"
-    )]
-    Removed,
-}
-
-pub(crate) async fn until_store_fails(store: Store) -> Result<(), QuorumError> {
-    Err(QuorumError::Store(store.failure().await))
-}
-
-pub(crate) async fn until_removed(transport: Arc<GrpcTransport>) -> Result<(), QuorumError> {
-    // The sender lives as long as `transport`.
-    _ = transport.removed().wait_for(|removed| *removed).await;
-    Err(QuorumError::Removed)
-}
-
-impl Quorum {
-    pub fn until_listener_stops(&self) -> impl Future<Output = ()> + use<> {
-        self.peer_server.stopped()
-    }
-
-    pub fn transport(&self) -> Arc<GrpcTransport> {
-        self.transport.clone()
-    }
-
-    pub fn port(&self) -> PortCertificate {
-        self.peer_server.certificate()
-    }
-
-    /// Transfers the leadership, if there is another voter, and closes the store.
-    pub async fn end(self) {
-        let status = self.store.status();
-        if status.leads && status.voters.len() > 1 {
-            let transferred = self
-                .store
-                .members()
-                .transfer(None, Instant::now() + TRANSFER_TIMEOUT)
-                .await;
-            match transferred {
-                Ok(to) => tracing::info!(to, "transferred the leadership"),
-                Err(error) => tracing::warn!(%error, "the leadership was not transferred"),
-            }
-        }
-        self.store.shutdown().await;
-        self.peer_server.stop().await;
-    }
 }
 
 fn this_member(config: &ServerConfig, store: &Store) -> Member {
@@ -432,7 +378,8 @@ async fn peer_certificate(
     Ok(tls)
 }
 
-/// A server without an enrollment ignores a certificate that an earlier cluster has left.
+/// Returns the peer certificate that is saved in `etc`, if any. Without an enrollment, returns
+/// `None`, because such a certificate is left over from an earlier cluster.
 fn saved_certificate(etc: &Path, enrollment: Option<&Enrollment>) -> Result<Option<PeerTls>> {
     let saved = enrollment::load_tls(etc)?;
     Ok(if enrollment.is_some() { saved } else { None })
@@ -580,4 +527,58 @@ async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Pat
         "no server sent the encryption keys: {}. Check that the peer port is open between the servers",
         refused.join("; ")
     )
+}
+
+/// Why this server can no longer take part in the quorum.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QuorumError {
+    #[error("{0}")]
+    Store(String),
+    #[error(
+        "this server was removed from the cluster. To let it join again as a new one: move its data directory away, and \
+         start it with --join URL --token TOKEN"
+    )]
+    Removed,
+}
+
+pub(crate) async fn until_store_fails(store: Store) -> Result<(), QuorumError> {
+    Err(QuorumError::Store(store.failure().await))
+}
+
+pub(crate) async fn until_removed(transport: Arc<GrpcTransport>) -> Result<(), QuorumError> {
+    // The sender lives as long as `transport`.
+    _ = transport.removed().wait_for(|removed| *removed).await;
+    Err(QuorumError::Removed)
+}
+
+impl Quorum {
+    pub fn until_listener_stops(&self) -> impl Future<Output = ()> + use<> {
+        self.peer_server.stopped()
+    }
+
+    pub fn transport(&self) -> Arc<GrpcTransport> {
+        self.transport.clone()
+    }
+
+    pub fn port(&self) -> PortCertificate {
+        self.peer_server.certificate()
+    }
+
+    /// Transfers the leadership, if there is another voter, and closes the store.
+    pub async fn end(self) {
+        let status = self.store.status();
+        if status.leads && status.voters.len() > 1 {
+            let transferred = self
+                .store
+                .members()
+                .transfer(None, Instant::now() + TRANSFER_TIMEOUT)
+                .await;
+            match transferred {
+                Ok(to) => tracing::info!(to, "transferred the leadership"),
+                Err(error) => tracing::warn!(%error, "the leadership was not transferred"),
+            }
+        }
+        self.store.shutdown().await;
+        self.peer_server.stop().await;
+    }
 }

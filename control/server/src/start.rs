@@ -92,7 +92,7 @@ async fn serve(
     )?);
     let creating = async {
         // Store the join secrets that the administrator has configured.
-        retry_temporary(|| secrets::record(&store, config).boxed_local()).await?;
+        retry_temporary(|| secrets::store_configured(&store, config).boxed_local()).await?;
         assembly.create_built_in_objects().await?;
         retry_temporary(|| node_token::reconcile(&assembly.api, config).boxed_local()).await
     };

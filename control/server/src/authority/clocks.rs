@@ -119,7 +119,7 @@ impl Clocks {
                     self.last_response = Instant::now();
                     if let Some(times) = times {
                         peers.push(Clock {
-                            machine: times.machine.now(),
+                            wall_clock: times.machine.now(),
                             signing_time: times.signing_time.now(),
                         });
                     }
@@ -199,13 +199,13 @@ async fn read(transport: &GrpcTransport, target: Target) -> Result<Option<PeerTi
 /// Makes the median of all clocks the time in use. `servers` is the number of members.
 fn adopt(peers: &[Clock], servers: usize) {
     let own = Clock {
-        machine: clock::machine(),
+        wall_clock: clock::machine(),
         signing_time: signing_time::now(),
     };
-    let time = median::time(own, peers, clock::trusted());
+    let time = median::choose_time(own, peers, clock::trusted());
     // From now on, `clock::trusted()` follows this time if the machine's clock is far from it.
     clock::set_expected(time);
-    let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
+    let has_date = |peer: &Clock| !signing_time::is_impossible(peer.wall_clock);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
     // A clock that was ahead may have pushed the signing time into the future. If a majority of the
     // servers confirms this time, set the signing time back to it.

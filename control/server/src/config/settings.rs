@@ -85,7 +85,7 @@ impl ServerConfig {
         // Without a cache, or if its values do not work here, only the given settings apply.
         let cache = Cache::load(&self.data_dir);
         let inherited = cache.and_then(|cache| {
-            self.with_usable_values(&cache.edited(&self.settings.given))
+            self.with_usable_values(&cache.with_local_edits(&self.settings.given))
                 .ok()
         });
         Ok(inherited.unwrap_or(self))
@@ -104,7 +104,7 @@ impl ServerConfig {
         let Some(cache) = Cache::load(&self.data_dir) else {
             return Ok(());
         };
-        let mut edited = cache.edited(&self.settings.given);
+        let mut edited = cache.with_local_edits(&self.settings.given);
         if self.with_usable_values(&edited).is_ok() {
             return Ok(());
         }

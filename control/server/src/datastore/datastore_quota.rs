@@ -3,6 +3,11 @@
 //! Every server keeps all objects in memory, so each server derives its own quota from its memory,
 //! and publishes the quota in the datastore. All servers enforce the smallest quota of any voter,
 //! and warn before that quota is reached.
+//!
+//! A cluster may already be large when a quota takes effect. Its usage at that time is the
+//! *baseline*. So that controllers keep working, important writes are admitted up to a *ceiling*:
+//! the quota or 5/4 of the baseline, whichever is more. The quota 160 with the baseline 200 has the
+//! ceiling 250.
 
 use crate::config::ServerConfig;
 use anyhow::Result;
@@ -23,13 +28,102 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The percentage of the quota at which a warning is raised. No write is refused below 80 %.
 const WARN_PERCENT: u64 = 60;
 
+pub(crate) struct QuotaMonitor {
+    api: Arc<ApiServer>,
+    /// The setting `datastore-quota`, which replaces the quota that is derived from the memory.
+    configured_quota: Option<u64>,
+    quota: Gauge,
+    used: Gauge,
+    warning: Option<Warning>,
+}
+
+impl QuotaMonitor {
+    /// Creates the monitor. The quota is already enforced when this returns.
+    pub fn new(api: Arc<ApiServer>, config: &ServerConfig, registry: &Registry) -> Result<Self> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = Gauge::new(name, help)?;
+            registry.register(gauge.clone())?;
+            anyhow::Ok(gauge)
+        };
+        let mut monitor = Self {
+            api,
+            configured_quota: config.datastore_quota,
+            quota: gauge(
+                "caravel_store_quota_bytes",
+                "The datastore quota of the smallest voter.",
+            )?,
+            used: gauge(
+                "caravel_store_quota_used_bytes",
+                "Estimated memory of all stored objects.",
+            )?,
+            warning: None,
+        };
+        monitor.apply();
+        Ok(monitor)
+    }
+
+    pub async fn run(&mut self) {
+        loop {
+            let unpublished = self.apply();
+            if let Some(record) = unpublished
+                && let Err(error) = self.publish(record).await
+            {
+                tracing::debug!(%error, "this server's datastore quota is not stored yet");
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Enforces the smallest quota. Returns this server's record if it differs from the stored one.
+    fn apply(&mut self) -> Option<Record> {
+        let store = self.api.store();
+        let snapshot = store.snapshot();
+        let server = store.identity().node;
+        let used = snapshot.usage().total();
+        // Round to whole MiB, since a machine's memory differs a little from boot to boot.
+        let default = (STORED_OBJECTS.bytes() as u64).next_multiple_of(1 << 20);
+        let stored = Record::load(&snapshot, server);
+        let allowed_quotas = match self.configured_quota {
+            Some(bytes) => bytes..=bytes,
+            // The default is 25 % of the memory, and existing data can raise it to 40 %.
+            None => default..=default / 5 * 8,
+        };
+        let own = Record::next(stored, allowed_quotas, used);
+        let mut others = store.status().voters;
+        others.retain(|voter| *voter != server);
+        let limit = smallest_limit(own, &others, &snapshot);
+        self.api.datastore_quota.set(limit);
+        self.quota.set(limit.bytes as f64);
+        self.used.set(used as f64);
+        let previous = std::mem::replace(&mut self.warning, warning(limit, &snapshot));
+        if previous.is_none() && self.warning.is_some() {
+            tracing::warn!(
+                "the datastore's quota is {} % used: {REMEDY}",
+                limit.percent(used)
+            );
+        }
+        (stored != Some(own)).then_some(own)
+    }
+
+    async fn publish(&self, record: Record) -> Result<()> {
+        let _stall_guard = caravel_supervisor::busy();
+        let store = self.api.store();
+        let put = Change::Put {
+            key: Record::key(store.identity().node),
+            expect: Expect::Any,
+            object: record.encode()?,
+        };
+        store.commit(Txn::new().with(put)).await?;
+        Ok(())
+    }
+}
+
 /// One server's quota, as it is stored in the datastore. A server of release 0.4.0 has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Record {
     bytes: u64,
-    /// The bytes that were in use when this quota took effect, or 0 if the usage was well below the
-    /// quota. A cluster that was already large may grow somewhat beyond its baseline. The baseline
-    /// is stored, because otherwise each restart would allow more growth.
+    /// The baseline, or 0 if the usage was well below the quota. It is stored, because otherwise
+    /// each restart would raise the ceiling.
     baseline: u64,
 }
 
@@ -48,6 +142,7 @@ impl Record {
         Ok(Encoded::new(json.to_string())?)
     }
 
+    /// This quota in the form that the API server enforces, in a cluster of this many `servers`.
     fn limit(self, servers: u64) -> Limit {
         Limit {
             bytes: self.bytes,
@@ -58,41 +153,42 @@ impl Record {
 
     /// Returns this server's record, given the stored one and the bytes in use.
     ///
-    /// `range` holds the allowed quotas. A new quota is one and a half times the usage, clamped to
-    /// `range`, so that the existing data can still grow. With the range 100..=160, and records
-    /// written as (quota, baseline):
+    /// A new quota is one and a half times the usage, clamped to `allowed_quotas`. The stored
+    /// record is kept, unless the usage is low, `allowed_quotas` has changed, or the quota was
+    /// *bypassed*: the usage is over 10 % above the ceiling, as after running a release without
+    /// quotas. With the allowed quotas 100..=160, and records written as (quota, baseline):
     ///
     /// ```text
-    /// stored      used    result
-    /// any         50      (100, 0)      little data gets the smallest quota
-    /// none        100     (150, 100)    a new quota
-    /// (100, 0)    105     (100, 0)      being full does not raise the quota
-    /// (100, 0)    130     (160, 130)    the quota was bypassed, so it is chosen again
-    /// (400, 0)    200     (160, 200)    the range has changed, so it is chosen again
+    /// stored       used   result
+    /// any          50     (100, 0)     a low usage gets the smallest quota
+    /// none         100    (150, 100)   a new quota
+    /// (100, 0)     105    (100, 0)     kept: 105 is within 10 % of the ceiling, 100
+    /// (160, 200)   240    (160, 200)   kept: 240 is below the ceiling, 250
+    /// (100, 0)     130    (160, 130)   the quota was bypassed
+    /// (400, 0)     200    (160, 200)   400 is no longer allowed
     /// ```
-    fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
-        let (min, max) = range.into_inner();
+    fn next(stored: Option<Self>, allowed_quotas: RangeInclusive<u64>, used: u64) -> Self {
+        let (min, max) = allowed_quotas.into_inner();
         let with_baseline = |baseline: u64| Self {
             bytes: (baseline / 2 * 3).clamp(min, max),
             baseline,
         };
-        // A record is current unless the range has changed, or the usage is over 10 % too high,
-        // as after running a release without the quota. The 1, a number of servers, is ignored.
-        let is_current = |stored: &Self| {
-            let fits_range = *stored == with_baseline(stored.baseline);
-            fits_range && !stored.limit(1).was_bypassed(used)
+        let any_server_count = 1;
+        let may_be_kept = |stored: &Self| {
+            let would_be_chosen_again = *stored == with_baseline(stored.baseline);
+            would_be_chosen_again && !stored.limit(any_server_count).was_bypassed(used)
         };
         if used < min / 100 * WARN_PERCENT {
             return with_baseline(0);
         }
         stored
-            .filter(is_current)
+            .filter(may_be_kept)
             .unwrap_or_else(|| with_baseline(used))
     }
 }
 
 /// The smallest of this server's quota and those of the other voters.
-fn smallest(own: Record, others: &[u64], snapshot: &Snapshot) -> Limit {
+fn smallest_limit(own: Record, others: &[u64], snapshot: &Snapshot) -> Limit {
     let records = others
         .iter()
         .filter_map(|server| Record::load(snapshot, *server));
@@ -124,95 +220,6 @@ fn warning(limit: Limit, snapshot: &Snapshot) -> Option<Warning> {
     )
 }
 
-pub(crate) struct QuotaMonitor {
-    api: Arc<ApiServer>,
-    configured: Option<u64>,
-    quota: Gauge,
-    used: Gauge,
-    warning: Option<Warning>,
-}
-
-impl QuotaMonitor {
-    /// Creates the monitor. The quota is already enforced when this returns.
-    pub fn new(api: Arc<ApiServer>, config: &ServerConfig, registry: &Registry) -> Result<Self> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = Gauge::new(name, help)?;
-            registry.register(gauge.clone())?;
-            anyhow::Ok(gauge)
-        };
-        let mut monitor = Self {
-            api,
-            configured: config.datastore_quota,
-            quota: gauge(
-                "caravel_store_quota_bytes",
-                "The datastore quota of the smallest voter.",
-            )?,
-            used: gauge(
-                "caravel_store_quota_used_bytes",
-                "Estimated memory of all stored objects.",
-            )?,
-            warning: None,
-        };
-        monitor.apply();
-        Ok(monitor)
-    }
-
-    pub async fn run(&mut self) {
-        loop {
-            let unpublished = self.apply();
-            if let Some(record) = unpublished
-                && let Err(error) = self.publish(record).await
-            {
-                tracing::debug!(%error, "this server's datastore quota is not stored yet");
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
-    }
-
-    /// Applies the smallest quota, and returns this server's record if that differs from the stored one.
-    fn apply(&mut self) -> Option<Record> {
-        let store = self.api.store();
-        let snapshot = store.snapshot();
-        let server = store.identity().node;
-        let used = snapshot.usage().total();
-        // Round to whole MiB, since a machine's memory differs a little from boot to boot.
-        let default = (STORED_OBJECTS.bytes() as u64).next_multiple_of(1 << 20);
-        let stored = Record::load(&snapshot, server);
-        let range = match self.configured {
-            Some(bytes) => bytes..=bytes,
-            // The default is 25 % of the memory, and existing data can raise it to 40 %.
-            None => default..=default / 5 * 8,
-        };
-        let own = Record::next(stored, range, used);
-        let mut others = store.status().voters;
-        others.retain(|voter| *voter != server);
-        let limit = smallest(own, &others, &snapshot);
-        self.api.datastore_quota.set(limit);
-        self.quota.set(limit.bytes as f64);
-        self.used.set(used as f64);
-        let previous = std::mem::replace(&mut self.warning, warning(limit, &snapshot));
-        if previous.is_none() && self.warning.is_some() {
-            tracing::warn!(
-                "the datastore's quota is {} % used: {REMEDY}",
-                limit.percent(used)
-            );
-        }
-        (stored != Some(own)).then_some(own)
-    }
-
-    async fn publish(&self, record: Record) -> Result<()> {
-        let _stall_guard = caravel_supervisor::busy();
-        let store = self.api.store();
-        let put = Change::Put {
-            key: Record::key(store.identity().node),
-            expect: Expect::Any,
-            object: record.encode()?,
-        };
-        store.commit(Txn::new().with(put)).await?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -238,7 +245,7 @@ mod tests {
             (&[2, 4], (128, 200, 3)),
             (&[2, 3], (1, 0, 3)),
         ] {
-            let limit = smallest(record(1 << 30, 0), others, &snapshot);
+            let limit = smallest_limit(record(1 << 30, 0), others, &snapshot);
             assert_eq!(
                 (limit.bytes >> 20, limit.baseline >> 20, limit.servers),
                 expected

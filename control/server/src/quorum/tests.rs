@@ -27,32 +27,37 @@ fn the_kind_of_start_follows_from_disk_and_enrollment() {
         ..member.clone()
     };
     // `join` is whether `--join` is set. `None` means that the start is refused.
-    let start_for = |disk, enrolled, join| decide(disk, enrolled, join).ok();
-    assert_eq!(start_for(Disk::Empty, None, false), Some(Start::Create));
-    assert_eq!(start_for(Disk::Empty, None, true), Some(Start::RequestId));
+    let start_for = |store_dir, enrolled, join| decide(store_dir, enrolled, join).ok();
+    assert_eq!(start_for(StoreDir::Empty, None, false), Some(Start::Create));
+    assert_eq!(
+        start_for(StoreDir::Empty, None, true),
+        Some(Start::RequestId)
+    );
     // The server had received its ID, and was interrupted before it created its store.
     assert_eq!(
-        start_for(Disk::Empty, Some(not_admitted.clone()), true),
+        start_for(StoreDir::Empty, Some(not_admitted.clone()), true),
         Some(Start::Join(not_admitted.clone()))
     );
-    // The same server, but its store's directory has been moved away. (With `Disk::Empty`, that
-    // directory exists but holds no store.)
+    // The same server, but its store's directory has been moved away.
     assert_eq!(
-        start_for(Disk::Absent, Some(not_admitted), true),
+        start_for(StoreDir::Absent, Some(not_admitted), true),
         Some(Start::RequestId)
     );
     // A leftover `join` setting never makes a server abandon its store.
     assert_eq!(
-        start_for(Disk::HasStore, Some(member.clone()), true),
+        start_for(StoreDir::HasStore, Some(member.clone()), true),
         Some(Start::Return(Some(member.clone())))
     );
     // A server with a wiped disk is refused, unless `join` is set: then it joins as a new server.
-    assert_eq!(start_for(Disk::Empty, Some(member.clone()), false), None);
     assert_eq!(
-        start_for(Disk::Empty, Some(member), true),
+        start_for(StoreDir::Empty, Some(member.clone()), false),
+        None
+    );
+    assert_eq!(
+        start_for(StoreDir::Empty, Some(member), true),
         Some(Start::RequestId)
     );
-    assert_eq!(start_for(Disk::Empty, Some(founder), false), None);
+    assert_eq!(start_for(StoreDir::Empty, Some(founder), false), None);
 }
 
 #[tokio::test]

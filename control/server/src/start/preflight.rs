@@ -7,7 +7,7 @@ use crate::config::ServerConfig;
 use crate::config::settings::Values;
 use crate::quorum::enrollment::{self, Enrollment};
 use crate::quorum::join::server_token;
-use crate::quorum::{self, Disk, Start};
+use crate::quorum::{self, Start, StoreDir};
 use anyhow::{Context as _, Result, ensure};
 use caravel_auth::join::JoinToken;
 use caravel_host::PerHost;
@@ -128,12 +128,12 @@ pub fn is_from_early_release(etc_dir: &Path) -> bool {
 
 fn next_start(config: &ServerConfig) -> Result<Start> {
     let enrollment = Enrollment::load(&config.etc_dir)?;
-    let disk = if has_datastore(&config.data_dir) {
-        Disk::HasStore
+    let store_dir = if has_datastore(&config.data_dir) {
+        StoreDir::HasStore
     } else {
-        Disk::of(&config.data_dir)
+        StoreDir::of(&config.data_dir)
     };
-    quorum::decide(disk, enrollment, config.join.is_some())
+    quorum::decide(store_dir, enrollment, config.join.is_some())
 }
 
 /// Whether the server needs the join token at its next start, to request a member ID.

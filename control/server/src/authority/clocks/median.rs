@@ -1,36 +1,38 @@
 //! Decides what time it is from the servers' clocks, without any I/O.
 //!
-//! Two times *agree* if they differ by at most a minute. A clock is *not set* if it shows an
+//! Each server reports two times. Its *wall clock* is whatever its machine shows. Its *signing
+//! time*, with which it dates certificates, is the latest time that it has seen. If a wall clock is
+//! set back from 17:00 to 09:00, the signing time continues from 17:00.
+//!
+//! Two times *agree* if they differ by at most a minute. A wall clock is *not set* if it shows an
 //! impossibly early date, as it does on a machine without a real-time clock.
 
 use caravel_api::clock::{agree, distance};
 use caravel_auth::signing_time::is_impossible;
 use std::time::SystemTime;
 
+/// The two times of one server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// The time of the machine's wall clock.
-    pub machine: SystemTime,
-    /// The latest time that the server has seen, even if its wall clock has gone back since.
+    pub wall_clock: SystemTime,
     pub signing_time: SystemTime,
 }
 
-/// Returns the median of the clocks that are set. If the median agrees with this server's own
-/// clock, the own clock's time is returned instead.
+/// Returns the time that this server is to use: the median of the wall clocks that are set, or its
+/// own wall clock if that agrees with the median. If none is set, returns the latest signing time.
 ///
-/// `in_use` is the time that this server has used until now. With an even number of clocks, the
-/// median is whichever of the middle two is nearer to `in_use`. A jump of one clock then changes
-/// nothing. If no clock is set, the result is the latest time that any server has seen.
+/// With an even number of clocks, the median is whichever of the middle two is nearer to
+/// `previous_result`, the time that this server has used until now.
 ///
 /// ```text
-/// own     peers          in_use   result
-/// 17:00   09:00, 09:00   09:00    09:00    one clock jumped, and is overruled
-/// 17:00   09:00          09:00    09:00    of two clocks, the one that did not jump wins
-/// 09:00   17:00, 17:00   09:00    17:00    the majority jumped, and is followed
+/// own     peers          previous   result
+/// 17:00   09:00, 09:00   09:00      09:00    one clock jumped, and is overruled
+/// 17:00   09:00          09:00      09:00    of two clocks, the one that did not jump wins
+/// 09:00   17:00, 17:00   09:00      17:00    the majority jumped, and is followed
 /// ```
-pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTime {
+pub(super) fn choose_time(own: Clock, peers: &[Clock], previous_result: SystemTime) -> SystemTime {
     let all = || peers.iter().chain([&own]);
-    let mut times: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
+    let mut times: Vec<SystemTime> = all().map(|clock| clock.wall_clock).collect();
     times.retain(|time| !is_impossible(*time));
     times.sort();
     let half = times.len() / 2;
@@ -39,12 +41,14 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
         count if count.is_multiple_of(2) => &times[half - 1..=half],
         _ => &times[half..=half],
     };
-    let nearest = middle.iter().min_by_key(|time| distance(**time, in_use));
+    let nearest = middle
+        .iter()
+        .min_by_key(|time| distance(**time, previous_result));
     match nearest {
-        Some(time) if agree(*time, own.machine) => own.machine,
+        Some(time) if agree(*time, own.wall_clock) => own.wall_clock,
         Some(time) => *time,
-        // No clock is set, so take the latest `signing_time`. Ignore those close to this server's,
-        // or the servers would drift ahead by adopting each other's measurement errors.
+        // No wall clock is set. Ignore the signing times that agree with this server's, or the
+        // servers would drift ahead by adopting each other's measurement errors.
         None => all()
             .map(|clock| clock.signing_time)
             .filter(|signing_time| !agree(*signing_time, own.signing_time))
@@ -52,11 +56,12 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
     }
 }
 
-/// Whether enough peers show `time`, and have never seen a later time. This server may then set its
-/// `signing_time` back. The peers alone must be a majority of all `servers`: with three servers,
-/// both peers must confirm.
+/// Whether this server may set its signing time back to `time`, after a wrong wall clock has pushed
+/// it into the future. A peer confirms `time` if both of its times agree with it. The confirming
+/// peers must be a majority of all `servers`: with three servers, both peers must confirm.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
-    let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.signing_time, time);
+    let confirms =
+        |clock: &&Clock| agree(clock.wall_clock, time) && agree(clock.signing_time, time);
     peers.iter().filter(confirms).count() > servers / 2
 }
 
@@ -73,10 +78,10 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(number * 86_400)
     }
 
-    fn clock((machine, signing_time): (u64, u64)) -> Clock {
-        let (machine, signing_time) = (day(machine), day(signing_time));
+    fn clock((wall_clock, signing_time): (u64, u64)) -> Clock {
+        let (wall_clock, signing_time) = (day(wall_clock), day(signing_time));
         Clock {
-            machine,
+            wall_clock,
             signing_time,
         }
     }
@@ -100,8 +105,8 @@ mod tests {
             ("only one is set", 1, &[1, later], later),
             ("two of five", later, &[later, TODAY, TODAY, TODAY], TODAY),
         ] {
-            let peers = Vec::from_iter(peers.iter().map(|machine| clock((*machine, TODAY))));
-            let found = time(clock((own, TODAY)), &peers, day(TODAY));
+            let peers = Vec::from_iter(peers.iter().map(|wall_clock| clock((*wall_clock, TODAY))));
+            let found = choose_time(clock((own, TODAY)), &peers, day(TODAY));
             assert_eq!(found, day(expected), "{name}");
         }
     }
@@ -110,12 +115,12 @@ mod tests {
     fn if_no_clock_is_set_the_latest_time_seen_by_any_server_is_used() {
         let peers = [(1, TODAY), (1, TODAY - 90)].map(clock);
         let own = clock((1, TODAY - 30));
-        assert_eq!(time(own, &peers, own.signing_time), day(TODAY));
+        assert_eq!(choose_time(own, &peers, own.signing_time), day(TODAY));
     }
 
     #[test]
     fn a_later_time_is_forgotten_only_if_a_majority_never_saw_it() {
-        // Each peer is `(machine, signing_time)`.
+        // Each peer is `(wall_clock, signing_time)`.
         for (peers, confirmed) in [
             (&[(TODAY, TODAY), (TODAY, TODAY)][..], true),
             (&[(TODAY, TODAY), (TODAY, TODAY + 9)], false),

@@ -4,7 +4,7 @@
 use super::table::{self, Kind, Setting, shown};
 use super::{Record, Values};
 use crate::quorum::enrollment::Enrollment;
-use crate::quorum::{Disk, Start, decide};
+use crate::quorum::{Start, StoreDir, decide};
 use std::path::Path;
 
 #[derive(Debug, thiserror::Error)]
@@ -93,9 +93,9 @@ pub(super) fn difference(name: &str, joining_value: &str, cluster_value: &str) -
 /// with [`super::RestartNeeded`], so that the server restarts with the inherited settings.
 #[must_use]
 pub fn is_first_join(data_dir: &Path, etc_dir: &Path) -> bool {
-    let disk = Disk::of(data_dir);
+    let store_dir = StoreDir::of(data_dir);
     let has_join_flag = true;
-    let start =
-        Enrollment::load(etc_dir).and_then(|enrollment| decide(disk, enrollment, has_join_flag));
+    let start = Enrollment::load(etc_dir)
+        .and_then(|enrollment| decide(store_dir, enrollment, has_join_flag));
     matches!(start, Ok(Start::RequestId))
 }

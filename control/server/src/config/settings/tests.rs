@@ -1,7 +1,8 @@
 //! Tests how server starts and joins change the cluster-wide settings.
 //!
 //! A server is *given* values by its own configuration file. The cluster's values are *stored* in a
-//! `Record`, and the *running* values are those that the server ends up using.
+//! `Record`, and the *running* values are those that the server ends up using. Values are written
+//! as `name=value name=value`, so the empty text means that every setting has its default.
 
 use super::network::{Usage, node_config};
 use super::*;
@@ -81,49 +82,35 @@ fn config(given: &str, running: &str) -> ServerConfig {
     }
 }
 
-/// An *edit* is a change of a server's given values since its last start.
+/// An *edit* is a change of a server's given values since its last start. Adding or changing a
+/// value sets the cluster's value. Removing the value that the cluster uses makes the cluster use
+/// another server's value, or else the default.
 #[test]
 fn only_an_edit_changes_the_cluster() {
-    let (old, new) = ("disable=ingress", "disable=load-balancer");
-    let mut record = new_cluster(old);
-    // Each row starts one server, and continues from the previous row.
-    for (why, server, given, running, stored) in [
-        ("inherited", 2, "", old, old),
-        ("a first start is not an edit", 3, new, old, old),
-        ("edited", 2, new, new, new),
-        (
-            "an unchanged, outdated file is not an edit",
-            1,
-            old,
-            new,
-            new,
-        ),
-        (
-            "removing an outdated value changes nothing",
-            1,
-            "",
-            new,
-            new,
-        ),
-        ("removed, but server 3 still gives it", 2, "", new, new),
-        ("edited again", 2, old, old, old),
-        (
-            "removed, so the value of server 3 applies again",
-            2,
-            "",
-            new,
-            new,
-        ),
-        ("removed from the last server that gave it", 3, "", "", ""),
-        ("set again", 1, old, old, old),
-        ("explicitly set to the default", 2, "disable=", "", ""),
-    ] {
-        assert_eq!(
-            start(&mut record, THREE_SERVERS, server, given),
-            with_defaults(running),
-            "{why}"
-        );
-        assert_eq!(record.values, Some(with_defaults(stored)), "{why}");
+    let (a, b, none) = ("disable=ingress", "disable=load-balancer", "");
+    let default = "disable=";
+    let mut record = new_cluster(a);
+    // The rows run in order. The columns: the server that starts, the values that the servers 1, 2
+    // and 3 are given at that time, the cluster's value afterwards, and the reason.
+    #[rustfmt::skip]
+    let starts: [(u64, [&str; 3], &str, &str); 11] = [
+        (2, [a,    none,    none], a,    "inherited"),
+        (3, [a,    none,    b],    a,    "a first start is not an edit"),
+        (2, [a,    b,       b],    b,    "edited"),
+        (1, [a,    b,       b],    b,    "an unchanged, outdated file is not an edit"),
+        (1, [none, b,       b],    b,    "removing an outdated value changes nothing"),
+        (2, [none, none,    b],    b,    "removed, but server 3 is still given it"),
+        (2, [none, a,       b],    a,    "edited again"),
+        (2, [none, none,    b],    b,    "removed, so the value of server 3 applies again"),
+        (3, [none, none,    none], none, "removed from the last server that was given it"),
+        (1, [a,    none,    none], a,    "set again"),
+        (2, [a,    default, none], none, "explicitly set to the default"),
+    ];
+    for (server, given_to_each, expected, why) in starts {
+        let given = given_to_each[server as usize - 1];
+        let running = start(&mut record, THREE_SERVERS, server, given);
+        assert_eq!(running, with_defaults(expected), "{why}");
+        assert_eq!(record.values, Some(with_defaults(expected)), "{why}");
     }
 }
 
@@ -287,6 +274,8 @@ fn a_join_with_a_conflicting_setting_is_refused_and_the_error_names_both_values(
 #[test]
 fn differences_are_reported() {
     let record = new_cluster("");
+    // The columns: what this server is given, what it runs with, and the warning. The cluster and
+    // its other server, `server-1`, have the defaults.
     for (given, running, expected) in [
         ("", "", ""),
         (
@@ -333,33 +322,39 @@ fn a_default_or_another_order_is_not_a_difference() {
 
 #[test]
 fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() {
-    // `own` is the node's pod range. `expected` is the cluster CIDR that the node must switch to. A
-    // node switches only if the settings are marked `authoritative`.
-    for (stored, own, expected) in [
-        (CUSTOM_CIDR, "10.52.1.0/24", Some("10.52.0.0/16")),
-        (CUSTOM_CIDR, "10.42.1.0/24", None),
-        ("service-cidr=10.53.0.0/16", "10.42.1.0/24", None),
-        (DUAL_STACK, "10.52.1.0/24", Some("10.52.0.0/16")),
-        (DUAL_STACK, "", Some("10.52.0.0/16,fd00:42::/56")),
+    // The columns: the cluster's values, the node's pod range, and the cluster CIDR that the node
+    // must switch to, if any. A node switches only if the settings are marked `authoritative`.
+    for (stored, pod_range, expected) in [
+        (CUSTOM_CIDR, Some("10.52.1.0/24"), Some("10.52.0.0/16")),
+        // The node's range is outside the cluster CIDR.
+        (CUSTOM_CIDR, Some("10.42.1.0/24"), None),
+        // The existing Services are in 10.43.0.0/16.
+        ("service-cidr=10.53.0.0/16", Some("10.42.1.0/24"), None),
+        // A node with only an IPv4 range is sent only that family.
+        (DUAL_STACK, Some("10.52.1.0/24"), Some("10.52.0.0/16")),
+        // A new node has no range yet, and is sent both families.
+        (DUAL_STACK, None, Some("10.52.0.0/16,fd00:42::/56")),
     ] {
-        let sent =
-            node_config(&with_defaults(stored), own.parse().ok(), &usage().services).unwrap();
+        let pod_range = pod_range.and_then(|range: &str| range.parse().ok());
+        let sent = node_config(&with_defaults(stored), pod_range, &usage().services).unwrap();
         assert_eq!(sent.authoritative.then_some(&*sent.cluster_cidr), expected);
     }
 }
 
 #[test]
 fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade() {
-    let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
+    let (cni, cni_and_proxy) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
     let mut record = new_cluster("");
     // Simulate an upgrade from a release in which these settings applied only to the server's own
     // node. The value that is given at the upgrade must not spread to the other nodes.
     record.servers[0].has_node_settings = false;
+    // The rows run in order. The last column has the settings that the nodes are sent.
     for (why, given, inherited) in [
         ("upgraded", cni, ""),
         ("restarted", cni, ""),
         ("removed", "", ""),
-        ("added", more, more),
+        ("added", cni_and_proxy, cni_and_proxy),
+        // Of the list `disable`, nodes inherit only the item `dns`.
         ("not for nodes", "pod-network=cni disable=ingress", cni),
         ("without DNS", "disable=ingress,dns", "disable=dns"),
     ] {

@@ -1,7 +1,13 @@
 //! Runs the leader's side of volume backups against a fake node, on a paused clock.
 //!
 //! To carry out an operation, such as a backup, the leader sends a *job* to the node. The node
-//! responds with JSON lines.
+//! responds with JSON lines. A node can test a backup in three ways:
+//!
+//! - A *check* is a part of every backup job. It confirms that the repository has all data files.
+//! - A *read* is a part of some backup jobs. It reads back 1/30 of the repository, to find damage.
+//! - A *verification* is an operation of its own. It restores a backup as a test.
+//!
+//! A claim has the fault `Unverified` until its last backup was either checked or verified.
 
 use std::io;
 
@@ -25,16 +31,15 @@ use crate::start::simulation::{Nodes, Server};
 
 const JOB_DURATION: Duration = Duration::from_secs(10);
 
-/// Whether the node has confirmed that all data of a saved backup is in the repository.
+/// Whether the node has checked the backup that it saved.
 const CHECKED: bool = true;
 const UNCHECKED: bool = false;
 
 /// The responses of the fake node, and what it has observed.
 #[derive(Default)]
 struct Script {
-    /// The JSON lines of each response. If this is empty, the node rejects the job as unknown, as a
-    /// node of release 0.5.0 does.
-    reports: Vec<Value>,
+    /// If this is empty, the node rejects the job as unknown, as a node of release 0.5.0 does.
+    response_lines: Vec<Value>,
     jobs: Vec<Job>,
     running: usize,
     most_running: usize,
@@ -58,7 +63,7 @@ async fn respond(script: Arc<Mutex<Script>>, job: Job) -> io::Result<http::Respo
     sleep(JOB_DURATION).await;
     let mut script = script.lock();
     script.running -= 1;
-    let lines = Vec::from_iter(script.reports.iter().map(Value::to_string)).join("\n");
+    let lines = Vec::from_iter(script.response_lines.iter().map(Value::to_string)).join("\n");
     let (status, body) = if lines.is_empty() {
         (503, "unknown variant `Verify`".to_owned())
     } else {
@@ -70,15 +75,36 @@ async fn respond(script: Arc<Mutex<Script>>, job: Job) -> io::Result<http::Respo
         .unwrap())
 }
 
-fn backup(id: &str) -> Value {
+fn backup_json(id: &str) -> Value {
     json!({"id": id, "volume": "a", "time": "2020-01-01T00:00:00Z", "bytes": 0, "pauseMs": 5})
 }
 
 /// The node's response after it has saved the backup `1`.
 fn saved(checked: bool, warning: Option<&str>) -> Vec<Value> {
     vec![
-        json!({"Done": {"Saved": {"backup": backup("1"), "checked": checked, "warning": warning}}}),
+        json!({"Done": {"Saved": {"backup": backup_json("1"), "checked": checked, "warning": warning}}}),
     ]
+}
+
+/// The response if the volume is unchanged since the backup `1`, which the node has checked.
+fn unchanged_and_checked() -> Vec<Value> {
+    vec![json!({"Done": {"Current": {"backup": backup_json("1"), "warning": null}}})]
+}
+
+fn verified(id: &str) -> Vec<Value> {
+    vec![json!({"Done": {"Verified": {"backup": backup_json(id), "was_compared": true}}})]
+}
+
+fn listed(id: &str) -> Vec<Value> {
+    vec![json!({"Done": {"Listed": [backup_json(id)]}})]
+}
+
+fn failed() -> Vec<Value> {
+    vec![json!({"Failed": "refused"})]
+}
+
+fn damaged() -> Vec<Value> {
+    vec![json!("Damaged"), json!({"Failed": "lost"})]
 }
 
 impl Fixture {
@@ -99,7 +125,7 @@ impl Fixture {
             script,
             turns: Turns::default(),
         };
-        fixture.script.lock().reports = saved(CHECKED, None);
+        fixture.script.lock().response_lines = saved(CHECKED, None);
         fixture.set_repository("/first").await;
         let mut objects = vec![
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
@@ -188,7 +214,7 @@ impl Fixture {
     }
 }
 
-/// Describes a backup job, as in "later, read 1/30, save all". Any other job gives "".
+/// Describes a backup job, as in "later, read 1/30, save all". Any other job gives `NOT_A_BACKUP`.
 ///
 /// - `first` or `later` says whether the volume has earlier backups.
 /// - `read 1/30` is the part of the repository to read back, if any.
@@ -201,7 +227,7 @@ fn describe_backup_job(work: &Work) -> String {
         ..
     } = work
     else {
-        return String::new();
+        return NOT_A_BACKUP.to_owned();
     };
     let position = if *has_backups { "later" } else { "first" };
     let Some(part) = read_data else {
@@ -211,125 +237,214 @@ fn describe_backup_job(work: &Work) -> String {
     format!("{position}, read {}/{}{save_all}", part.index, part.of)
 }
 
+/// One operation on the volume `a`, and its expected results.
+struct Step {
+    request: Request,
+    node_response: Vec<Value>,
+    /// The job that the leader must send, in the words of `describe_backup_job`.
+    expected_job: &'static str,
+    /// The claim's faults afterwards.
+    expected_faults: &'static str,
+}
+
+const NOT_A_BACKUP: &str = "";
+const NO_FAULTS: &str = "";
+const VERIFY_NEWEST: Request = Request::Verify { backup: None };
+
+fn verify(id: &str) -> Request {
+    let backup = Some(id.to_owned());
+    Request::Verify { backup }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restorable() {
     let fixture = Fixture::start().boxed_local().await;
-    let verify = |id: Option<&str>| Request::Verify {
-        backup: id.map(str::to_owned),
-    };
-    let verified =
-        |id| vec![json!({"Done": {"Verified": {"backup": backup(id), "was_compared": true}}})];
-    // The volume is unchanged since the backup `1`, which the node has checked.
-    let current = || vec![json!({"Done": {"Current": {"backup": backup("1"), "warning": null}}})];
-    let listed = |id| vec![json!({"Done": {"Listed": [backup(id)]}})];
-    let failed = || vec![json!({"Failed": "refused"})];
-    let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
-    // The steps run in order on one volume. The columns: the class's repository, the request, the
-    // node's response, the job that the leader must send (see `describe_backup_job`), and the
-    // claim's faults afterwards. To detect damage, a backup reads back 1/30 of the repository. Once
-    // a node has confirmed that read, the next one is not due during this test.
-    let steps = [
-        // A backup is `Unverified` until a node has checked it, as the second step does.
-        (
-            "/first",
-            Request::Backup,
-            saved(UNCHECKED, None),
-            "first, read 1/30",
-            "Unverified",
-        ),
-        ("/first", Request::Backup, current(), "later, read 1/30", ""),
-        // A failed backup puts the last good one in doubt. Verifying that backup, `1`, removes the
-        // doubt, but verifying another one does not. `Failed` stays until a backup succeeds.
-        (
-            "/first",
-            Request::Backup,
-            failed(),
-            "later",
-            "Failed Unverified",
-        ),
-        (
-            "/first",
-            verify(Some("0")),
-            verified("0"),
-            "",
-            "Failed Unverified",
-        ),
-        ("/first", verify(None), verified("1"), "", "Failed"),
-        // A warning lasts until the next backup.
-        (
-            "/first",
-            Request::Backup,
-            saved(CHECKED, Some("slow")),
-            "later",
-            "Warning",
-        ),
-        ("/first", Request::Backup, current(), "later", ""),
-        // A mistyped backup ID says nothing about the last backup.
-        ("/first", verify(Some("typo")), failed(), "", ""),
-        // After damage, backups save and read everything, until one of them is checked.
-        ("/first", verify(None), damaged(), "", "Damaged Unverified"),
-        (
-            "/first",
-            Request::Backup,
-            saved(UNCHECKED, None),
-            "later, read 1/1, save all",
-            "Damaged Unverified",
-        ),
-        (
-            "/first",
-            Request::Backup,
-            saved(CHECKED, None),
-            "later, read 1/1, save all",
-            "",
-        ),
-        // A failed listing casts doubt, and a listing without the last backup means damage.
-        // Verifying the last backup clears both.
-        ("/first", Request::List, listed("1"), "", ""),
-        ("/first", Request::List, failed(), "", "Unverified"),
-        (
-            "/first",
-            Request::List,
-            listed("0"),
-            "",
-            "Damaged Unverified",
-        ),
-        ("/first", verify(Some("1")), verified("1"), "", ""),
-        // In a new repository, the last backup's absence is not damage, and the backups start anew.
-        (
-            "/second",
-            Request::List,
-            listed("0"),
-            "",
-            "RepositoryChanged",
-        ),
-        (
-            "/second",
-            Request::Backup,
-            current(),
-            "first, read 1/30",
-            "",
-        ),
-        // A node of release 0.5.0 rejects the job, which fails instead of being retried forever.
-        ("/second", verify(None), vec![], "", "Unverified"),
+    // Each scenario continues from the state that the previous one has left.
+    let scenarios = [
+        ("/first", first_backups()),
+        ("/first", failed_backup()),
+        ("/first", backup_with_warning()),
+        ("/first", mistyped_backup_id()),
+        ("/first", damaged_repository()),
+        ("/first", listings()),
+        ("/second", new_repository()),
+        ("/second", node_of_earlier_release()),
     ];
-    for (step, (repository, request, reports, sent, faults)) in steps.into_iter().enumerate() {
-        fixture.set_repository(repository).await;
-        fixture.script.lock().reports = reports;
-        let operation = fixture.perform("a", request).boxed_local().await;
-        let job = fixture.script.lock().jobs.pop().unwrap();
-        let work = describe_backup_job(&job.work);
-        assert_eq!(
-            (work.as_str(), fixture.faults().as_str()),
-            (sent, faults),
-            "{step}: {operation:?}"
-        );
+    for (scenario, (repository, steps)) in scenarios.into_iter().enumerate() {
+        for (index, step) in steps.into_iter().enumerate() {
+            fixture.set_repository(repository).await;
+            fixture.script.lock().response_lines = step.node_response;
+            let operation = fixture.perform("a", step.request).boxed_local().await;
+            let job = fixture.script.lock().jobs.pop().unwrap();
+            let work = describe_backup_job(&job.work);
+            assert_eq!(
+                (work.as_str(), fixture.faults().as_str()),
+                (step.expected_job, step.expected_faults),
+                "scenario {scenario}, step {index}: {operation:?}"
+            );
+        }
     }
+}
+
+/// The second backup job checks what the first one saved, and also does the read that is due. No
+/// further read is due during the test, except after damage or in a new repository.
+fn first_backups() -> Vec<Step> {
+    vec![
+        Step {
+            request: Request::Backup,
+            node_response: saved(UNCHECKED, None),
+            expected_job: "first, read 1/30",
+            expected_faults: "Unverified",
+        },
+        Step {
+            request: Request::Backup,
+            node_response: unchanged_and_checked(),
+            expected_job: "later, read 1/30",
+            expected_faults: NO_FAULTS,
+        },
+    ]
+}
+
+/// A failed backup puts the last good one, `1`, in doubt. Verifying that backup removes the doubt,
+/// but verifying another one does not. `Failed` stays until a backup succeeds.
+fn failed_backup() -> Vec<Step> {
+    vec![
+        Step {
+            request: Request::Backup,
+            node_response: failed(),
+            expected_job: "later",
+            expected_faults: "Failed Unverified",
+        },
+        Step {
+            request: verify("0"),
+            node_response: verified("0"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "Failed Unverified",
+        },
+        Step {
+            request: VERIFY_NEWEST,
+            node_response: verified("1"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "Failed",
+        },
+    ]
+}
+
+/// A warning lasts until the next backup.
+fn backup_with_warning() -> Vec<Step> {
+    vec![
+        Step {
+            request: Request::Backup,
+            node_response: saved(CHECKED, Some("slow")),
+            expected_job: "later",
+            expected_faults: "Warning",
+        },
+        Step {
+            request: Request::Backup,
+            node_response: unchanged_and_checked(),
+            expected_job: "later",
+            expected_faults: NO_FAULTS,
+        },
+    ]
+}
+
+/// Failing to verify a backup that does not exist says nothing about the last backup.
+fn mistyped_backup_id() -> Vec<Step> {
+    vec![Step {
+        request: verify("typo"),
+        node_response: failed(),
+        expected_job: NOT_A_BACKUP,
+        expected_faults: NO_FAULTS,
+    }]
+}
+
+/// After damage, backups save and read everything, until one of them is checked.
+fn damaged_repository() -> Vec<Step> {
+    vec![
+        Step {
+            request: VERIFY_NEWEST,
+            node_response: damaged(),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "Damaged Unverified",
+        },
+        Step {
+            request: Request::Backup,
+            node_response: saved(UNCHECKED, None),
+            expected_job: "later, read 1/1, save all",
+            expected_faults: "Damaged Unverified",
+        },
+        Step {
+            request: Request::Backup,
+            node_response: saved(CHECKED, None),
+            expected_job: "later, read 1/1, save all",
+            expected_faults: NO_FAULTS,
+        },
+    ]
+}
+
+/// A failed listing puts the last backup, `1`, in doubt. A listing without that backup means
+/// damage. Verifying that backup clears both faults.
+fn listings() -> Vec<Step> {
+    vec![
+        Step {
+            request: Request::List,
+            node_response: listed("1"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: NO_FAULTS,
+        },
+        Step {
+            request: Request::List,
+            node_response: failed(),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "Unverified",
+        },
+        Step {
+            request: Request::List,
+            node_response: listed("0"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "Damaged Unverified",
+        },
+        Step {
+            request: verify("1"),
+            node_response: verified("1"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: NO_FAULTS,
+        },
+    ]
+}
+
+/// In a new repository, the last backup's absence is not damage, and the backups start anew.
+fn new_repository() -> Vec<Step> {
+    vec![
+        Step {
+            request: Request::List,
+            node_response: listed("0"),
+            expected_job: NOT_A_BACKUP,
+            expected_faults: "RepositoryChanged",
+        },
+        Step {
+            request: Request::Backup,
+            node_response: unchanged_and_checked(),
+            expected_job: "first, read 1/30",
+            expected_faults: NO_FAULTS,
+        },
+    ]
+}
+
+/// A node of release 0.5.0 rejects the job, which fails instead of being retried forever.
+fn node_of_earlier_release() -> Vec<Step> {
+    vec![Step {
+        request: VERIFY_NEWEST,
+        node_response: Vec::new(),
+        expected_job: NOT_A_BACKUP,
+        expected_faults: "Unverified",
+    }]
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_warning_is_complete_in_the_operation_and_shortened_in_the_event() {
     let fixture = Fixture::start().boxed_local().await;
-    fixture.script.lock().reports = saved(UNCHECKED, Some("/first is locked"));
+    fixture.script.lock().response_lines = saved(UNCHECKED, Some("/first is locked"));
     let operation = fixture.perform("a", Request::Backup).boxed_local().await;
     assert!(
         operation
@@ -348,7 +463,7 @@ async fn a_warning_is_complete_in_the_operation_and_shortened_in_the_event() {
 #[tokio::test(start_paused = true)]
 async fn the_metrics_name_the_claim_and_its_fault() {
     let fixture = Fixture::start().boxed_local().await;
-    fixture.script.lock().reports = saved(UNCHECKED, None);
+    fixture.script.lock().response_lines = saved(UNCHECKED, None);
     fixture.perform("a", Request::Backup).boxed_local().await;
     let registry = caravel_exporter::Registry::new();
     registry

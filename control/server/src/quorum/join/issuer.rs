@@ -2,7 +2,8 @@
 //!
 //! Clients also trust this CA when they connect to the API server. A kubelet serving certificate
 //! must therefore never have the name or address of a server, a Service or another node. The same
-//! rule applies when a node joins, so this module reuses the join's check, `claims::granted`.
+//! rule applies when a node joins, so this module reuses the join's check, `claims::granted`. It
+//! takes a *claim*, a name and addresses, and returns the addresses that a node may have.
 
 use super::JoinService;
 use super::claims::{self, Claim, InUse};
@@ -13,8 +14,13 @@ use caravel_auth::certificate::Approved;
 use caravel_controllers::certificates::Issuer;
 use caravel_registry::certificates::signers;
 use caravel_registry::certificates::x509::Request;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// A CertificateSigningRequest does not say from which address it was sent, or which addresses the
+/// node has on its interfaces. So the join's exceptions for such proofs never apply here.
+const UNKNOWN_SOURCE: Option<IpAddr> = None;
 
 pub(crate) struct ClusterIssuer {
     pub join: JoinService,
@@ -45,8 +51,8 @@ impl Issuer for ClusterIssuer {
         if approved.serves {
             let in_use = self
                 .join
-                .names_in_use(None, &request.dns_names, &request.ips);
-            may_serve(request, &in_use)?;
+                .names_in_use(UNKNOWN_SOURCE, &request.dns_names, &request.ips);
+            check_subject_alt_names(request, &in_use)?;
         }
         let signed = self
             .join
@@ -65,12 +71,14 @@ impl Issuer for ClusterIssuer {
         let claim = Claim {
             node,
             addresses: &[],
-            is_local: false,
-            from: None,
+            is_on_own_interface: false,
+            from: UNKNOWN_SOURCE,
             has_valid_certificate: false,
         };
+        // No requested names or addresses are passed to `names_in_use`, so Ready nodes that are not
+        // servers are left out, and their names do not count as reserved.
         !is_dns_subdomain(node)
-            || claims::granted(&claim, &self.join.names_in_use(None, &[], &[])).is_err()
+            || claims::granted(&claim, &self.join.names_in_use(UNKNOWN_SOURCE, &[], &[])).is_err()
     }
 }
 
@@ -80,16 +88,15 @@ fn is_dns_subdomain(name: &str) -> bool {
 }
 
 /// Checks that each DNS name and IP of a serving certificate may be used by the requesting node.
-fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
+fn check_subject_alt_names(request: &Request, in_use: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
-    // Returns the addresses that a joining node of this name would be granted, or `None` if
-    // refused.
+    // Returns the addresses that a joining node would be granted, or `None` for a refusal.
     let try_claim = |name, addresses| {
         let claim = Claim {
             node: name,
             addresses,
-            is_local: false,
-            from: None,
+            is_on_own_interface: false,
+            from: UNKNOWN_SOURCE,
             // The node has proved only that its own name belongs to it.
             has_valid_certificate: name == node,
         };
@@ -108,10 +115,12 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     for ip in &request.ips {
         let is_other_nodes_external_ip = (in_use.node_external_ips.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
-        // A loopback address must be refused here. A join only skips it, which grants nothing.
-        if is_other_nodes_external_ip
-            || try_claim(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
-        {
+        if is_other_nodes_external_ip {
+            return Err(refused(ip));
+        }
+        // A claim of a loopback address succeeds, but grants nothing. Here that is a refusal too.
+        let granted = try_claim(node, std::slice::from_ref(ip));
+        if granted.is_none_or(|addresses| addresses.is_empty()) {
             return Err(refused(ip));
         }
     }
@@ -127,16 +136,17 @@ mod tests {
         let ip = |text: &str| text.parse().unwrap();
         let in_use = InUse {
             server_names: vec!["api.example.com".into()],
-            servers: vec![ip("192.0.2.1")],
+            server_internal_ips: vec![ip("192.0.2.1")],
             networks: vec!["10.43.0.0/16".parse().unwrap()],
             domain: "cluster.local".into(),
-            nodes: vec![
+            node_internal_ips: vec![
                 ("a".into(), vec![ip("192.0.2.2")]),
                 ("b".into(), vec![ip("192.0.2.3")]),
             ],
-            aliases: vec![ip("192.0.2.4")],
+            server_external_ips: vec![ip("192.0.2.4")],
             node_external_ips: vec![("b".into(), vec![ip("192.0.2.5")])],
         };
+        // The node `a` requests a certificate for each of these names and addresses.
         let own = "a a.example.com 192.0.2.2 192.0.2.9";
         let foreign = "b api.example.com API.example.com *.example.com localhost kubernetes.default.svc kubernetes.default.svc. \
             server-1.peer.caravel.internal 192.0.2.1 ::ffff:192.0.2.1 192.0.2.3 192.0.2.4 192.0.2.5 10.43.0.1 127.0.0.1";
@@ -150,7 +160,11 @@ mod tests {
                     Ok(ip) => request.ips.push(ip),
                     Err(_) => request.dns_names.push(name.into()),
                 }
-                assert_eq!(may_serve(&request, &in_use).is_ok(), allowed, "{name}");
+                assert_eq!(
+                    check_subject_alt_names(&request, &in_use).is_ok(),
+                    allowed,
+                    "{name}"
+                );
             }
         }
     }

@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime};
 /// A node is assumed to create its Node object within this time after its certificate was issued.
 const MAX_REGISTRATION_DELAY: Duration = Duration::from_secs(86_400);
 
-/// The caller that presented a node's certificate.
-pub(super) struct Caller<'a> {
+/// A request from a caller that presented a node's certificate.
+pub(super) struct RenewalRequest<'a> {
     /// If the caller's certificate has expired, the period in which it was valid.
     pub expired: Option<Validity>,
     pub addresses: &'a [IpAddr],
@@ -49,15 +49,15 @@ impl Denial {
     }
 }
 
-pub(super) fn check(caller: &Caller<'_>, node: Option<&Node>) -> Result<(), Denial> {
+pub(super) fn check(request: &RenewalRequest<'_>, node: Option<&Node>) -> Result<(), Denial> {
     let node = node.ok_or(Denial::Deleted)?;
-    if let Some(certificate) = &caller.expired {
+    if let Some(certificate) = &request.expired {
         check_is_last(certificate, node)?;
     }
     // The caller is a clone if the Node sends heartbeats from a machine with other addresses and
     // another boot ID. Without a boot ID, a clone cannot be told from a change of address.
-    let has_boot_id = !caller.boot_id.is_empty();
-    match other_machine(node, caller.addresses, caller.boot_id) {
+    let has_boot_id = !request.boot_id.is_empty();
+    match other_machine(node, request.addresses, request.boot_id) {
         Some(address) if is_alive(node) && has_boot_id => Err(Denial::Cloned(address)),
         _ => Ok(()),
     }
@@ -120,15 +120,15 @@ mod tests {
         let issued = Ca::create("ca", then)
             .unwrap()
             .issue(&profile, then, LEAF_VALIDITY);
-        let caller = Caller {
+        let request = RenewalRequest {
             expired: Validity::of_pem(&issued.unwrap().cert_pem),
             addresses: &[],
             boot_id: "second",
         };
         let expiry = LEAF_VALIDITY.as_secs();
-        assert_eq!(check(&caller, None), Err(Denial::Deleted));
+        assert_eq!(check(&request, None), Err(Denial::Deleted));
         let running = node("True", ISSUE_YEAR, None);
-        assert_eq!(check(&caller, Some(&running)), Err(Denial::InUse));
+        assert_eq!(check(&request, Some(&running)), Err(Denial::InUse));
         for (created, reported, expected) in [
             (ISSUE_YEAR, Some(expiry), Ok(())),
             (ISSUE_YEAR, Some(expiry - 1), Ok(())),
@@ -139,7 +139,7 @@ mod tests {
         ] {
             let node = node("Unknown", created, reported);
             assert_eq!(
-                check(&caller, Some(&node)),
+                check(&request, Some(&node)),
                 expected,
                 "{created} {reported:?}"
             );
@@ -161,12 +161,12 @@ mod tests {
             // The heartbeats have stopped, so the machine may have rebooted with a new address.
             ("Unknown", "192.0.2.2", "second", true),
         ] {
-            let caller = Caller {
+            let request = RenewalRequest {
                 expired: None,
                 addresses: &[address.parse().unwrap()],
                 boot_id,
             };
-            let result = check(&caller, Some(&node(ready, ISSUE_YEAR, None)));
+            let result = check(&request, Some(&node(ready, ISSUE_YEAR, None)));
             assert_eq!(result.is_ok(), allowed, "{ready} {address} {boot_id}");
         }
     }

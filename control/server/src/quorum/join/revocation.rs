@@ -1,10 +1,20 @@
 //! Revokes a machine's access to the cluster (ADR 74). A revocation does two things:
 //!
-//! 1. It deletes the machine's Node, and every credential with which the machine could join again:
-//!    the join tokens, the bootstrap tokens, and the *chosen secrets*, which are join passwords
-//!    that the administrator picked.
+//! 1. It deletes the machine's Node, and every credential with which the machine could join again.
 //! 2. It stores a revocation record with a new UID for the node name. Only certificates that are
 //!    issued afterwards have this UID, and all others for that name are refused.
+//!
+//! ```text
+//! credential        comes from                                  is stored in        static
+//! join token        `caravel token create`, or a start          a Secret            no
+//! join token        the setting server-token                    a Secret            yes
+//! bootstrap token   upstream's TLS bootstrapping                a Secret            no
+//! chosen secret     a password in agent-token, server-token     `secret_records`    yes
+//!                   or token
+//! ```
+//!
+//! A *static* credential stays in a server's configuration, from which the server would store it
+//! again at its next start. To prevent that, the revocation record keeps its hash.
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
@@ -22,40 +32,18 @@ use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Record {
-    /// The hashes of the revoked *static* tokens: the `server-token` settings and chosen secrets.
-    /// They stay in the servers' configuration files, so without this list a server would accept
-    /// them again at its next start.
-    static_tokens: Vec<StoredToken>,
-}
-
-fn recorded_tokens(entry: &Entry) -> Vec<StoredToken> {
-    let record: Record = serde_json::from_slice(&entry.json).unwrap_or_default();
-    record.static_tokens
-}
-
-/// Whether this `server-token` or chosen secret was in use when a machine was revoked.
-pub(crate) fn is_revoked(snapshot: &Snapshot, token: &JoinToken) -> bool {
-    let records = snapshot.list(&KeyRange::prefix(PREFIX));
-    let mut revoked = records.flat_map(|entry| recorded_tokens(entry));
-    // No token has expired at the Unix time 0, so only the hash is compared.
-    let now = 0;
-    revoked.any(|stored| stored.admits(&token.secret, now))
-}
-
-/// Revokes the machine that `request` names. `own_token` is this server's `server-token`.
+/// Revokes the machine that `request` names. `own_server_token` is from the configuration.
 pub(crate) async fn revoke(
     membership: &Membership,
     request: &RevokeNodeRequest,
-    own_token: Option<&JoinToken>,
+    own_server_token: Option<&JoinToken>,
 ) -> Result<RevokeNodeResponse, Status> {
-    let server_warnings = check_servers(membership).await?;
+    let server_warnings = check_servers_can_revoke(membership).await?;
     let store = membership.store();
     let snapshot = store.fresh_snapshot().await;
     let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (txns, mut response) = caravel_host::blocking(|| plan(&snapshot, request, own_token))?;
+    let (txns, mut response) =
+        caravel_host::blocking(|| plan(&snapshot, request, own_server_token))?;
     for txn in txns {
         let committed = store.commit(txn).await;
         committed.map_err(|error| Status::aborted(format!("{error}; run the command again")))?;
@@ -67,7 +55,7 @@ pub(crate) async fn revoke(
 
 /// Fails if a server runs a release that ignores revocations. An unreachable server yields only a
 /// warning, because an outage must not prevent the revocation of a stolen machine.
-async fn check_servers(membership: &Membership) -> Result<Vec<String>, Status> {
+async fn check_servers_can_revoke(membership: &Membership) -> Result<Vec<String>, Status> {
     let store = membership.store();
     let mut warnings = Vec::new();
     for Replica { id, address, .. } in store.members().list() {
@@ -95,7 +83,7 @@ async fn check_servers(membership: &Membership) -> Result<Vec<String>, Status> {
 fn plan(
     snapshot: &Snapshot,
     request: &RevokeNodeRequest,
-    own_token: Option<&JoinToken>,
+    own_server_token: Option<&JoinToken>,
 ) -> Result<(Vec<Txn>, RevokeNodeResponse), Status> {
     let name = &request.name;
     if let Some(fault) = names::dns_subdomain(name).first() {
@@ -117,10 +105,10 @@ fn plan(
         token_ids,
         token_keys,
         chosen_secret_keys,
-        static_tokens,
-    } = find_credentials(snapshot, own_token);
+        static_hashes,
+    } = find_credentials(snapshot, own_server_token);
     let mut warnings = Vec::new();
-    if !static_tokens.is_empty() {
+    if !static_hashes.is_empty() {
         warnings.push(
             "server-token, agent-token and a chosen token no longer admit machines: change or remove them on every server"
                 .to_owned(),
@@ -143,7 +131,7 @@ fn plan(
         expect: Expect::Any,
     };
     let mut changes = Vec::from_iter(keys_to_delete.into_iter().map(delete));
-    changes.push(put_record(name, earlier_record.as_deref(), static_tokens)?);
+    changes.push(put_record(name, earlier_record.as_deref(), static_hashes)?);
     // Split from the end, so that the last transaction has room for the chosen secrets too.
     let batches = changes.rchunks(MAX_CHANGES).rev();
     let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
@@ -161,27 +149,29 @@ struct Credentials {
     /// The datastore keys of those tokens' Secrets, in the order in which to delete them.
     token_keys: Vec<Key>,
     chosen_secret_keys: Vec<Key>,
-    /// The hashes to add to [`Record::static_tokens`].
-    static_tokens: Vec<StoredToken>,
+    /// The hashes of the static credentials, for the revocation record.
+    static_hashes: Vec<StoredToken>,
 }
 
-fn find_credentials(snapshot: &Snapshot, own_token: Option<&JoinToken>) -> Credentials {
+fn find_credentials(snapshot: &Snapshot, own_server_token: Option<&JoinToken>) -> Credentials {
     let secrets = || snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
     let secret_key = |name: String| Secret::resource_type().key(SECRET_NAMESPACE, &name);
+    // Only the token from `server-token` admits both nodes and servers.
     let is_server_token = |token: &StoredToken| token.scope == Scope::Any;
     let mut token_ids = Vec::new();
     let mut token_keys = Vec::new();
-    let mut static_tokens = Vec::new();
+    let mut static_hashes = Vec::new();
 
     let mut join_tokens =
         Vec::from_iter(secrets().filter_map(|secret| StoredToken::from_secret(&secret)));
-    // A `server-token` sorts last, so it is deleted after the other join tokens.
+    // Delete a `server-token` after the other join tokens, as near as possible to the transaction
+    // that records its hash. A repeated revocation cannot read that hash from a deleted Secret.
     join_tokens.sort_by_key(is_server_token);
     for token in join_tokens {
         token_ids.push(token.id.clone());
         token_keys.push(secret_key(secret_name(&token.id)));
         if is_server_token(&token) {
-            static_tokens.push(token);
+            static_hashes.push(token);
         }
     }
     for token in secrets().filter_map(|secret| BootstrapToken::from_secret(&secret)) {
@@ -190,22 +180,22 @@ fn find_credentials(snapshot: &Snapshot, own_token: Option<&JoinToken>) -> Crede
     }
     // Add this server's `server-token` from its configuration, since its Secret may have been
     // deleted.
-    if let Some(token) = own_token
+    if let Some(token) = own_server_token
         && !is_revoked(snapshot, token)
     {
         let (expires, description) = (None, "");
-        static_tokens.push(join::to_stored(token, Scope::Any, expires, description));
+        static_hashes.push(join::to_stored(token, Scope::Any, expires, description));
     }
     let mut chosen_secret_keys = Vec::new();
     for (chosen_key, token) in secret_records::all(snapshot) {
         chosen_secret_keys.push(chosen_key);
-        static_tokens.push(token);
+        static_hashes.push(token);
     }
     Credentials {
         token_ids,
         token_keys,
         chosen_secret_keys,
-        static_tokens,
+        static_hashes,
     }
 }
 
@@ -214,13 +204,13 @@ fn find_credentials(snapshot: &Snapshot, own_token: Option<&JoinToken>) -> Crede
 fn put_record(
     name: &str,
     earlier: Option<&Entry>,
-    mut static_tokens: Vec<StoredToken>,
+    mut static_hashes: Vec<StoredToken>,
 ) -> Result<Change, Status> {
     if let Some(earlier) = earlier {
-        static_tokens.extend(recorded_tokens(earlier));
+        static_hashes.extend(revoked_hashes(earlier));
     }
     let record =
-        json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": static_tokens});
+        json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": static_hashes});
     Ok(Change::Put {
         key: key(name),
         expect: earlier.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
@@ -245,6 +235,28 @@ fn check_former_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> 
         )));
     }
     Ok(!servers.is_empty())
+}
+
+/// The part of a revocation record that this module reads.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    /// The hashes of the revoked static credentials.
+    static_tokens: Vec<StoredToken>,
+}
+
+fn revoked_hashes(entry: &Entry) -> Vec<StoredToken> {
+    let record: Record = serde_json::from_slice(&entry.json).unwrap_or_default();
+    record.static_tokens
+}
+
+/// Whether this static credential was in use when a machine was revoked.
+pub(crate) fn is_revoked(snapshot: &Snapshot, token: &JoinToken) -> bool {
+    let records = snapshot.list(&KeyRange::prefix(PREFIX));
+    let mut revoked = records.flat_map(|entry| revoked_hashes(entry));
+    // No token has expired at the Unix time 0, so only the hash is compared.
+    let now = 0;
+    revoked.any(|stored| stored.admits(&token.secret, now))
 }
 
 #[cfg(test)]

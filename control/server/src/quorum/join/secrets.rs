@@ -1,14 +1,23 @@
 //! Decides whether a machine may join with a *chosen secret*: a password that the administrator put
 //! in this server's configuration, instead of a generated join token (ADR 100).
 //!
-//! The secret must be both in the configuration and in the datastore. The datastore's *record* of
-//! it is a salted hash, with the roles that may join ([`Scope`]). Three settings can hold a secret:
+//! Three settings can hold a password. They may also hold a join token, either in full, or in its
+//! *short form* `ID:SECRET`. The password that results is:
 //!
-//! - `agent-token` admits only nodes. It is recorded at every start of the server.
-//! - `server-token` admits nodes and servers. It is recorded at every start too.
-//! - `token` admits nodes and servers, but is recorded only when the cluster is created. Later it
-//!   may hold a secret that must not admit servers: the one with which this server joined, or that
-//!   of a node which shares the configuration file.
+//! ```text
+//! setting        admits           value word   value ab:cd   value K10<CA hash>::ab:cd
+//! agent-token    nodes            word         ab:cd         none
+//! server-token   nodes, servers   word         ab:cd (*)     ab:cd (*)
+//! token          nodes, servers   word         ab:cd         none
+//!
+//! (*) only while the join token ab exists, and has the secret cd
+//! ```
+//!
+//! A password admits machines only if the datastore also has a *record* of it: a salted hash, with
+//! the roles that may join ([`Scope`]). `agent-token` and `server-token` are recorded at every
+//! start. `token` is recorded only when the cluster is created. Later it may hold a password that
+//! must not admit servers: the one with which this server joined, or that of a node which shares
+//! the configuration file.
 
 use super::{revocation, secret_records, server_token};
 use crate::config::ServerConfig;
@@ -25,92 +34,22 @@ const TOKEN_SETTING: &str = "token";
 /// As the current time for `StoredToken::admits`, this is earlier than any expiry.
 const IGNORE_EXPIRY: u64 = 0;
 
+/// The record of a password, which has the same format as a stored join token.
+type SecretRecord = StoredToken;
+
 pub(crate) struct ChosenSecret {
     setting: &'static str,
-    /// The secret in the shape of a join token. A plain password gets the ID `CHOSEN_ID`. A
-    /// `server-token` may also be a join token's *short form*, `ID:SECRET`:
-    ///
-    /// ```text
-    /// setting                token.id     token.secret
-    /// agent-token: word      CHOSEN_ID    word
-    /// server-token: ab:cd    ab           ab:cd
-    /// ```
+    /// The password in the shape of a join token, from which its record is made. `token.secret` is
+    /// the whole password. `token.id` is `CHOSEN_ID`, or `ab` for the `server-token` `ab:cd`.
     token: JoinToken,
     scope: Scope,
-}
-
-impl ChosenSecret {
-    pub fn text(&self) -> &str {
-        &self.token.secret
-    }
-
-    /// Whether this secret is meant to admit servers, but has also been an `agent-token`. Nodes may
-    /// then know it, so it must not admit servers.
-    fn is_exposed_to_nodes(&self, snapshot: &Snapshot) -> bool {
-        self.scope != Scope::Node && was_agent_token(snapshot, self.text())
-    }
-
-    /// Returns the datastore's records of this secret. The secret admits no machine if the result
-    /// is empty.
-    fn records(&self, snapshot: &Snapshot) -> Vec<StoredToken> {
-        if self.is_exposed_to_nodes(snapshot) {
-            return Vec::new();
-        }
-        records_of(snapshot, self.text(), self.scope)
-    }
-
-    /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
-    pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
-        self.records(snapshot).iter().any(|record| {
-            // A plain password needs only its record. A short form also needs its join token.
-            let is_current = record.id == CHOSEN_ID || self.matches_token(snapshot, &record.id);
-            is_current && record.scope.covers(wanted) && record.admits(secret, IGNORE_EXPIRY)
-        })
-    }
-
-    /// For a secret of the form `ID:SECRET`, whether the join token `id` exists and still has that
-    /// `SECRET`. Deleting or changing the token thus disables this secret too.
-    fn matches_token(&self, snapshot: &Snapshot, id: &str) -> bool {
-        let Some(token) = stored_token(snapshot, id) else {
-            return false;
-        };
-        let Some((_, token_secret)) = self.text().split_once(':') else {
-            return false;
-        };
-        token.admits(token_secret, IGNORE_EXPIRY)
-    }
-}
-
-fn records_of(snapshot: &Snapshot, secret: &str, scope: Scope) -> Vec<StoredToken> {
-    let all = secret_records::all(snapshot).into_iter();
-    all.map(|(_, record)| record)
-        .filter(|record| record.scope == scope && record.admits(secret, IGNORE_EXPIRY))
-        .collect()
-}
-
-/// Whether any server has ever had this secret as its `agent-token`.
-fn was_agent_token(snapshot: &Snapshot, secret: &str) -> bool {
-    !records_of(snapshot, secret, Scope::Node).is_empty()
-}
-
-/// Whether nodes may know this join token, because the token's secret or short form has been an
-/// `agent-token`.
-pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, secret: &str) -> bool {
-    was_agent_token(snapshot, secret) || was_agent_token(snapshot, &format!("{id}:{secret}"))
-}
-
-/// The join token with this ID.
-pub(super) fn stored_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken> {
-    let name = ObjectName::new(SECRET_NAMESPACE, secret_name(id));
-    let secret = snapshot.get::<Secret>(&name).ok().flatten()?;
-    StoredToken::from_secret(&secret)
 }
 
 /// Returns this server's secrets: first the one for nodes, then the one for all machines. Either
 /// may be absent.
 pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
-    // Returns `None` if the setting is absent, or holds a full token (`K10<CA hash>::ID:SECRET`).
-    let chosen = |setting, text: &Option<String>, scope| {
+    // Takes a setting's whole value as the password.
+    let unless_full_token = |setting, text: &Option<String>, scope| {
         let token = JoinToken::from_setting(text.as_deref()?).ok();
         Some(ChosenSecret {
             setting,
@@ -118,9 +57,9 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             scope,
         })
     };
-    let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
+    let for_nodes = unless_full_token("agent-token", &config.agent_token, Scope::Node);
     let for_all = match server_token::configured(config) {
-        // `server-token` is a join token, full or short. Its short form becomes the secret.
+        // `server-token` is a join token, full or short. Its short form is the password.
         Some(token) => Some(ChosenSecret {
             setting: "server-token",
             token: JoinToken {
@@ -129,16 +68,17 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             },
             scope: Scope::Any,
         }),
-        // Use `server-token` if it is a plain password, or else `token` (`config.join_token`).
-        None => chosen("server-token", &config.server_token, Scope::Any)
-            .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
+        // `server-token` is a plain password, or is absent. Only in the latter case does the
+        // setting `token` count, which is the field `join_token`.
+        None => unless_full_token("server-token", &config.server_token, Scope::Any)
+            .or_else(|| unless_full_token(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
     for_nodes.into_iter().chain(for_all).collect()
 }
 
 /// Records this server's secrets, and warns of those that admit no machine. This must run before
 /// the namespace `kube-system` is created, because its absence identifies a new cluster.
-pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
+pub(crate) async fn store_configured(store: &Store, config: &ServerConfig) -> Result<()> {
     let is_full_token = |text: &String| text.trim().starts_with("K10");
     if config.agent_token.as_ref().is_some_and(is_full_token) {
         let remedy = "set it to only the secret, which follows a full token's last colon";
@@ -168,7 +108,7 @@ fn why_not_recordable(
     snapshot: &Snapshot,
     secret: &ChosenSecret,
 ) -> Option<(&'static str, &'static str)> {
-    let system = Namespace::resource_type().key("", SECRET_NAMESPACE);
+    let kube_system = Namespace::resource_type().key("", SECRET_NAMESPACE);
     if revocation::is_revoked(snapshot, &secret.token) {
         Some((
             "admits no machine, since a revoked one may know it",
@@ -179,7 +119,7 @@ fn why_not_recordable(
             "admits no server, since it is also an agent-token",
             "to admit servers, set server-token to another secret",
         ))
-    } else if secret.setting == TOKEN_SETTING && snapshot.entry(&system).is_some() {
+    } else if secret.setting == TOKEN_SETTING && snapshot.entry(&kube_system).is_some() {
         // The namespace `kube-system` exists, so this start is not creating the cluster.
         Some((
             "admits no machine, since the cluster was not created with it",
@@ -188,6 +128,75 @@ fn why_not_recordable(
     } else {
         None
     }
+}
+
+impl ChosenSecret {
+    pub fn password(&self) -> &str {
+        &self.token.secret
+    }
+
+    /// Whether a machine that presents the password `presented` may join in the role `wanted`.
+    pub fn admits(&self, snapshot: &Snapshot, presented: &str, wanted: Scope) -> bool {
+        self.records(snapshot).iter().any(|record| {
+            // A `server-token` with an ID also needs its join token.
+            let is_current =
+                record.id == CHOSEN_ID || self.matches_join_token(snapshot, &record.id);
+            is_current && record.scope.covers(wanted) && record.admits(presented, IGNORE_EXPIRY)
+        })
+    }
+
+    /// For a password of the form `ID:SECRET`, whether the join token `id` exists and still has
+    /// that `SECRET`. Deleting or changing the token thus disables the password too.
+    fn matches_join_token(&self, snapshot: &Snapshot, id: &str) -> bool {
+        let Some(token) = stored_join_token(snapshot, id) else {
+            return false;
+        };
+        let Some((_, token_secret)) = self.password().split_once(':') else {
+            return false;
+        };
+        token.admits(token_secret, IGNORE_EXPIRY)
+    }
+
+    /// Whether this secret is meant to admit servers, but has also been an `agent-token`. Nodes may
+    /// then know it, so it must not admit servers.
+    fn is_exposed_to_nodes(&self, snapshot: &Snapshot) -> bool {
+        self.scope != Scope::Node && was_agent_token(snapshot, self.password())
+    }
+
+    /// Returns the datastore's records of this secret. The secret admits no machine if the result
+    /// is empty.
+    fn records(&self, snapshot: &Snapshot) -> Vec<SecretRecord> {
+        if self.is_exposed_to_nodes(snapshot) {
+            return Vec::new();
+        }
+        records_of(snapshot, self.password(), self.scope)
+    }
+}
+
+fn records_of(snapshot: &Snapshot, password: &str, scope: Scope) -> Vec<SecretRecord> {
+    let all = secret_records::all(snapshot).into_iter();
+    all.map(|(_, record)| record)
+        .filter(|record| record.scope == scope && record.admits(password, IGNORE_EXPIRY))
+        .collect()
+}
+
+/// Whether any server has ever had this password as its `agent-token`.
+fn was_agent_token(snapshot: &Snapshot, password: &str) -> bool {
+    !records_of(snapshot, password, Scope::Node).is_empty()
+}
+
+/// Whether nodes may know this join token, because the token's secret or short form has been an
+/// `agent-token`.
+pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, token_secret: &str) -> bool {
+    was_agent_token(snapshot, token_secret)
+        || was_agent_token(snapshot, &format!("{id}:{token_secret}"))
+}
+
+/// The join token with this ID.
+pub(super) fn stored_join_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken> {
+    let name = ObjectName::new(SECRET_NAMESPACE, secret_name(id));
+    let object = snapshot.get::<Secret>(&name).ok().flatten()?;
+    StoredToken::from_secret(&object)
 }
 
 #[cfg(test)]
@@ -235,14 +244,14 @@ mod tests {
             ("agent-token=s token=s", "agent-token=s token=s", ONLY_NODES),
         ] {
             let store = Store::memory().await.unwrap();
-            record(&store, &config(first)).await.unwrap();
+            store_configured(&store, &config(first)).await.unwrap();
             let key = Namespace::resource_type().key("", SECRET_NAMESPACE);
             let system = Encoded::new(r#"{"metadata":{"name":"kube-system"}}"#.to_owned());
             store
                 .commit(Txn::create(key, system.unwrap()))
                 .await
                 .unwrap();
-            record(&store, &config(later)).await.unwrap();
+            store_configured(&store, &config(later)).await.unwrap();
             let secrets = configured(&config(later));
             let admitted = [Scope::Node, Scope::Server].map(|role| {
                 let mut secrets = secrets.iter();
@@ -260,7 +269,7 @@ mod tests {
             ("agent-token=other server-token=id:s", false),
         ] {
             let store = Store::memory().await.unwrap();
-            record(&store, &config(settings)).await.unwrap();
+            store_configured(&store, &config(settings)).await.unwrap();
             let found = is_known_to_nodes(&store.snapshot(), "id", "s");
             assert_eq!(found, is_known, "{settings}");
         }
@@ -271,7 +280,7 @@ mod tests {
         for (current, is_admitted) in [("id:s", true), ("id:new", false), ("other:s", false)] {
             let store = Store::memory().await.unwrap();
             let own = config("server-token=id:s");
-            record(&store, &own).await.unwrap();
+            store_configured(&store, &own).await.unwrap();
             let token = server_token::parse(current, &"0".repeat(64)).unwrap();
             let stored = join::to_stored(&token, Scope::Any, None, "");
             let stored = caravel_codec::to_vec(&stored.to_secret().unwrap());
