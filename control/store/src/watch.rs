@@ -11,8 +11,11 @@
 //!
 //! A watch delivers every change of its range after its revision, once and in order, or ends with
 //! `Gone`. A slow watch costs no memory, because its unread events are stored only in the ring. An
-//! event becomes visible only after a snapshot of its revision can be read. A watch with a filter
-//! is woken only by the events that concern it ([`router`]).
+//! event becomes visible only once the state at its revision can be read. A watch with a filter is
+//! woken only by the events that concern it ([`router`]).
+//!
+//! Each ring has a byte limit. A *burst* is recent events beyond that limit. A ring keeps a burst
+//! for 75 s by default, but only if a client may still read it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,14 +51,14 @@ use ring::{Ring, RingState};
 const DELAY_SHARDS: usize = 16;
 /// The limit on the total size of all rings is enforced only once for this many bytes of new
 /// events, because enforcing it visits every ring.
-const TRIM_EVERY_BYTES: usize = 1 << 20;
+const CHECK_TOTAL_EVERY_BYTES: usize = 1 << 20;
 /// [`WatchCache::much_replaced`] is notified each time that writes have replaced this many bytes of
 /// objects.
 const MUCH_REPLACED_BYTES: usize = 16 << 20;
 /// The most bytes of all rings together, however much memory the server has. A list at an old
 /// revision undoes the later events, so this limit also bounds the work of such a list.
 const MAX_TOTAL_BYTES: usize = 1 << 30;
-/// Watchers may not have read events younger than this, so `trim` allows them extra space.
+/// Watchers may not have read events younger than this, so the total limit allows them extra space.
 const MIN_AGE: Duration = Duration::from_secs(2);
 /// Lets `History::trim` evict as many events as its byte limit requires.
 const ANY_NUMBER_OF_EVENTS: usize = usize::MAX;
@@ -87,8 +90,7 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
-    /// A ring may exceed `bytes` to keep the events that are younger than this. It does so only if
-    /// a client has watched or listed its kind within this time, and as far as the memory allows.
+    /// How long a ring may exceed `bytes` to keep the events of a burst.
     pub burst: Duration,
     /// Events older than this are evicted even if the ring has space.
     pub age: Duration,
@@ -109,25 +111,22 @@ impl Default for RingLimits {
     }
 }
 
-/// All rings of a replica.
+/// All rings of a replica. These methods evict events:
 ///
-/// Each ring has its own byte limit, which it may exceed for a while during a *burst* of changes.
-/// These methods evict events:
-///
-/// - `publish` keeps a ring within its own limit, except for a burst that a client may still read.
-/// - `shrink` evicts the events of a burst once they are no longer recent.
-/// - `trim` keeps all rings together within a total limit, even during a burst.
-/// - `expire` evicts the events that are older than the age limit.
-/// - `reset` discards all events when a snapshot replaces the state.
+/// - `publish` keeps a ring within its own limit, except for a burst.
+/// - `evict_past_bursts` evicts the events of a burst once they are no longer recent.
+/// - `evict_to_total_limit` keeps all rings together within a total limit, even during a burst.
+/// - `evict_by_age` evicts the events that are older than the age limit.
+/// - `reset` discards all events when a Raft snapshot replaces the state.
 pub(crate) struct WatchCache {
     limits: RingLimits,
     /// The newest revision that readers may see.
     published: watch::Sender<Revision>,
     rings: RwLock<Rings>,
-    /// Bytes of events since the last [`WatchCache::trim`].
-    untrimmed: AtomicUsize,
+    /// Bytes of events since the last [`WatchCache::evict_to_total_limit`].
+    bytes_since_total_check: AtomicUsize,
     /// Bytes of replaced objects since the last notification of `much_replaced`.
-    replaced: AtomicUsize,
+    replaced_bytes: AtomicUsize,
     /// Wakes the task that updates the store's indexes. An index that is out of date still refers
     /// to the old versions of objects, so their memory is freed only once the index is updated.
     pub much_replaced: Notify,
@@ -161,8 +160,8 @@ impl WatchCache {
                 floor,
                 is_replaying: true,
             }),
-            untrimmed: AtomicUsize::new(0),
-            replaced: AtomicUsize::new(0),
+            bytes_since_total_check: AtomicUsize::new(0),
+            replaced_bytes: AtomicUsize::new(0),
             much_replaced: Notify::new(),
             watchers: AtomicU64::new(0),
             wide_cursors: WideCursors::default(),
@@ -170,50 +169,36 @@ impl WatchCache {
         }
     }
 
-    pub fn is_replaying(&self) -> bool {
-        self.rings.read().is_replaying
+    /// A cursor over `range` that begins after the revision `after`. This replica must have reached
+    /// that revision.
+    pub fn watch(
+        self: &Arc<Self>,
+        range: KeyRange,
+        filter: WatchFilter,
+        after: Revision,
+    ) -> Result<Watch, WatchError> {
+        Watch::open(self, range, filter, after).map_err(|Gone| WatchError::Gone)
     }
 
-    pub fn end_replay(&self) {
-        let mut rings = self.rings.write();
-        rings.is_replaying = false;
-        rings.by_kind.values().for_each(|ring| ring.record_use());
-    }
-
-    /// Records that a client has listed the kind, and may watch it from that revision.
-    pub fn record_list(&self, prefix: &str) {
-        self.ring(prefix).record_use();
-    }
-
-    /// Returns the data from which a ring decides which events to keep beyond its limit.
-    fn eviction_round(&self, now: Instant) -> EvictionRound {
-        EvictionRound {
-            now,
-            burst: self.limits.burst,
-            read_by_all: self.wide_cursors.slowest(),
-        }
-    }
-
-    /// How many watches are open.
-    pub fn watchers(&self) -> u64 {
-        self.watchers.load(Ordering::Relaxed)
-    }
-
-    /// How long events waited for their watchers.
-    pub fn delays(&self) -> Counted {
-        let mut total = Counted::default();
-        for shard in self.delays.iter().map(Durations::read) {
-            total.count += shard.count;
-            total.sum += shard.sum;
-            for (sum, count) in total.cumulative.iter_mut().zip(shard.cumulative) {
-                *sum += count;
+    /// Returns the events of one kind after `after` and up to `until`, in order.
+    pub fn changes(
+        &self,
+        prefix: &str,
+        after: Revision,
+        until: Revision,
+    ) -> Result<Vec<Arc<Event>>, Gone> {
+        let mut changes = Vec::new();
+        let ring = self.ring(prefix);
+        let all = KeyRange::prefix(prefix);
+        let mut position = after;
+        // Read in batches, since commits wait for the ring's lock.
+        loop {
+            let history = &ring.state.read().history;
+            position = history.read(&all, position, until, ring::READ_AHEAD, &mut changes)?;
+            if position >= until {
+                return Ok(changes);
             }
         }
-        total
-    }
-
-    pub fn published(&self) -> watch::Receiver<Revision> {
-        self.published.subscribe()
     }
 
     /// Adds `events` (in revision order) to their rings, runs `expose_state` to make the new state
@@ -240,8 +225,10 @@ impl WatchCache {
                 continue;
             }
             let ring = self.ring(event.entry.key.kind_prefix());
-            self.untrimmed.fetch_add(event.cost(), Ordering::Relaxed);
-            self.replaced.fetch_add(event.retained(), Ordering::Relaxed);
+            self.bytes_since_total_check
+                .fetch_add(event.cost(), Ordering::Relaxed);
+            self.replaced_bytes
+                .fetch_add(event.old_version_bytes(), Ordering::Relaxed);
             ring.push(event, self.limits.bytes, round);
             if !touched.iter().any(|seen| Arc::ptr_eq(seen, &ring)) {
                 touched.push(ring);
@@ -254,12 +241,49 @@ impl WatchCache {
         for ring in touched {
             ring.wake();
         }
-        if self.replaced.load(Ordering::Relaxed) >= MUCH_REPLACED_BYTES {
-            self.replaced.store(0, Ordering::Relaxed);
+        if self.replaced_bytes.load(Ordering::Relaxed) >= MUCH_REPLACED_BYTES {
+            self.replaced_bytes.store(0, Ordering::Relaxed);
             self.much_replaced.notify_one();
         }
-        if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY_BYTES {
-            self.trim(total_limit());
+        if self.bytes_since_total_check.load(Ordering::Relaxed) >= CHECK_TOTAL_EVERY_BYTES {
+            self.evict_to_total_limit(total_limit());
+        }
+    }
+
+    /// Returns the inputs of the rule for bursts, `EvictionRound::spares`. It spares a recent event
+    /// if a client is watching its kind or has recently listed or watched it (`Demand`), or if a
+    /// watch of several kinds has not read the event yet.
+    fn eviction_round(&self, now: Instant) -> EvictionRound {
+        EvictionRound {
+            now,
+            burst_retention: self.limits.burst,
+            read_by_all: self.wide_cursors.slowest(),
+        }
+    }
+
+    /// Evicts the events that were kept beyond a ring's limit during a past burst, and frees the
+    /// cached encodings of events that are no longer new. Call it each second.
+    pub fn evict_past_bursts(&self, now: Instant) {
+        let round = self.eviction_round(now);
+        let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
+        let mut evicted = Vec::new();
+        for ring in rings {
+            let RingState {
+                history, demand, ..
+            } = &mut *ring.state.write();
+            let is_spared = |event: &Event| round.spares(demand, event);
+            evicted.append(&mut history.trim(self.limits.bytes, ANY_NUMBER_OF_EVENTS, is_spared));
+            history.release_frames(now);
+        }
+        self.evict_to_total_limit(total_limit());
+        // Freeing many events takes long, so it is done after the locks are released.
+        blocking_if_large(evicted.len() * size_of::<Event>(), || drop(evicted));
+    }
+
+    pub fn evict_by_age(&self, now: Instant) {
+        let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
+        for ring in rings {
+            ring.expire(now, self.limits.age);
         }
     }
 
@@ -272,8 +296,8 @@ impl WatchCache {
     /// ring of 50   share 80 / 2 = 40   keeps 40
     /// ring of 70   share 40 / 1 = 40   keeps 40
     /// ```
-    fn trim(&self, total: usize) {
-        self.untrimmed.store(0, Ordering::Relaxed);
+    fn evict_to_total_limit(&self, total: usize) {
+        self.bytes_since_total_check.store(0, Ordering::Relaxed);
         let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         rings.sort_by_cached_key(|ring| ring.state.read().history.bytes);
         let mut unassigned_bytes = total;
@@ -283,7 +307,7 @@ impl WatchCache {
             let share = unassigned_bytes / remaining_rings;
             let bytes = ring.state.read().history.bytes;
             if bytes > share {
-                self.trim_to_share(ring, share, now);
+                self.evict_to_share(ring, share, now);
             }
             unassigned_bytes -= bytes.min(share);
         }
@@ -291,7 +315,7 @@ impl WatchCache {
 
     /// Evicts a ring's oldest events down to `share` bytes. Events younger than `MIN_AGE` may take
     /// up to twice as much, within the ring's own limit.
-    fn trim_to_share(&self, ring: &Ring, share: usize, now: Instant) {
+    fn evict_to_share(&self, ring: &Ring, share: usize, now: Instant) {
         let history = &mut ring.state.write().history;
         let newest = history.newest();
         let spare_newest = |event: &Event| event.revision == newest;
@@ -303,8 +327,8 @@ impl WatchCache {
         history.trim(share, ANY_NUMBER_OF_EVENTS, spare_young);
     }
 
-    /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch
-    /// that is behind that revision ends with `Gone`.
+    /// Discards all events, because a Raft snapshot at `revision` has replaced the state. Every
+    /// watch that is behind that revision ends with `Gone`.
     pub fn reset(&self, revision: Revision, expose_state: impl FnOnce()) {
         let mut rings = self.rings.write();
         rings.floor = revision;
@@ -318,52 +342,41 @@ impl WatchCache {
         }
     }
 
-    /// Returns the events of one kind after `after` and up to `until`, in order.
-    pub fn changes(
-        &self,
-        prefix: &str,
-        after: Revision,
-        until: Revision,
-    ) -> Result<Vec<Arc<Event>>, Gone> {
-        let mut changes = Vec::new();
-        let ring = self.ring(prefix);
-        let all = KeyRange::prefix(prefix);
-        let mut position = after;
-        // Read in batches, since commits wait for the ring's lock.
-        loop {
-            let history = &ring.state.read().history;
-            position = history.read(&all, position, until, ring::READ_AHEAD, &mut changes)?;
-            if position >= until {
-                return Ok(changes);
+    pub fn is_replaying(&self) -> bool {
+        self.rings.read().is_replaying
+    }
+
+    pub fn end_replay(&self) {
+        let mut rings = self.rings.write();
+        rings.is_replaying = false;
+        rings.by_kind.values().for_each(|ring| ring.record_use());
+    }
+
+    /// Records that a client has listed the kind, and may watch it from that revision.
+    pub fn record_list(&self, prefix: &str) {
+        self.ring(prefix).record_use();
+    }
+
+    /// How many watches are open.
+    pub fn watchers(&self) -> u64 {
+        self.watchers.load(Ordering::Relaxed)
+    }
+
+    /// How long events waited for their watchers.
+    pub fn delays(&self) -> Counted {
+        let mut total = Counted::default();
+        for shard in self.delays.iter().map(Durations::read) {
+            total.count += shard.count;
+            total.sum += shard.sum;
+            for (sum, count) in total.cumulative.iter_mut().zip(shard.cumulative) {
+                *sum += count;
             }
         }
+        total
     }
 
-    /// Evicts the events that were kept beyond a ring's limit during a past burst, and frees the
-    /// cached encodings of events that are no longer new. Call it each second.
-    pub fn shrink(&self, now: Instant) {
-        let round = self.eviction_round(now);
-        let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
-        let mut evicted = Vec::new();
-        for ring in rings {
-            let RingState {
-                history, demand, ..
-            } = &mut *ring.state.write();
-            let is_spared = |event: &Event| round.spares(demand, event);
-            evicted.append(&mut history.trim(self.limits.bytes, ANY_NUMBER_OF_EVENTS, is_spared));
-            history.release_frames(now);
-        }
-        self.trim(total_limit());
-        // Freeing many events takes long, so it is done after the locks are released.
-        blocking_if_large(evicted.len() * size_of::<Event>(), || drop(evicted));
-    }
-
-    /// Evicts events that are older than the age limit.
-    pub fn expire(&self, now: Instant) {
-        let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
-        for ring in rings {
-            ring.expire(now, self.limits.age);
-        }
+    pub fn published(&self) -> watch::Receiver<Revision> {
+        self.published.subscribe()
     }
 
     /// Bytes held by all rings.
@@ -375,10 +388,11 @@ impl WatchCache {
 
     /// The exact size of the old object versions in all rings. In contrast, [`WatchCache::bytes`]
     /// is an estimate that also includes current versions.
-    pub fn retained(&self) -> usize {
+    pub fn old_version_bytes(&self) -> usize {
         let rings = self.rings.read();
         let each = rings.by_kind.values();
-        each.map(|ring| ring.state.read().history.retained).sum()
+        each.map(|ring| ring.state.read().history.old_version_bytes)
+            .sum()
     }
 
     /// Returns the ring of a kind, and creates it if necessary.
@@ -397,8 +411,8 @@ impl WatchCache {
             .clone()
     }
 
-    /// Returns the rings whose keys may be in `range`, or `Gone` if a snapshot has discarded the
-    /// events after `position`.
+    /// Returns the rings whose keys may be in `range`, or `Gone` if a Raft snapshot has discarded
+    /// the events after `position`.
     fn rings_of(&self, range: &KeyRange, position: Revision) -> Result<Vec<Arc<Ring>>, Gone> {
         let rings = self.rings.read();
         if position < rings.floor {
@@ -414,17 +428,6 @@ impl WatchCache {
             .filter(|(prefix, _)| overlaps(prefix))
             .map(|(_, ring)| ring.clone())
             .collect())
-    }
-
-    /// A cursor over `range` that begins after the revision `after`. This replica must have reached
-    /// that revision.
-    pub fn watch(
-        self: &Arc<Self>,
-        range: KeyRange,
-        filter: WatchFilter,
-        after: Revision,
-    ) -> Result<Watch, WatchError> {
-        Watch::open(self, range, filter, after).map_err(|Gone| WatchError::Gone)
     }
 }
 

@@ -133,7 +133,7 @@ pub(crate) struct Writer {
     /// The changed objects and the commit index, which steps write after the log (write-behind).
     behind: Behind,
     /// Set while steps still have to delete the purged log records below this index.
-    removing_below: Option<u64>,
+    pending_removal_below: Option<u64>,
     /// Whether a purge has written the log's new start, but not flushed it. Appends must then flush
     /// that start too, or a crash could lose it and leave a gap in the log.
     purge_unflushed: bool,
@@ -174,7 +174,7 @@ impl Writer {
             vote: resume.vote,
             unwritten_log: Vec::new(),
             behind: resume.behind,
-            removing_below: (resume.purged_below > 0).then_some(resume.purged_below),
+            pending_removal_below: (resume.purged_below > 0).then_some(resume.purged_below),
             purge_unflushed: false,
             purged_below: resume.purged_below,
             old_key_records: resume.old_key_records,
@@ -443,10 +443,10 @@ impl Writer {
         if self.backend.has_deferred() {
             self.backend.step_deferred()?;
         }
-        if let Some(below) = self.removing_below {
+        if let Some(below) = self.pending_removal_below {
             let is_finished = self.backend.purge(below, STEP_RECORDS)?;
             if is_finished {
-                self.removing_below = None;
+                self.pending_removal_below = None;
             }
         }
         if self.install.is_some() {
@@ -470,7 +470,7 @@ impl Writer {
     fn is_step_due(&self) -> bool {
         self.behind.due_in() == Some(Duration::ZERO)
             || self.backend.has_deferred()
-            || self.removing_below.is_some()
+            || self.pending_removal_below.is_some()
             || self.install.is_some()
             || self.old_key_records.scan.is_some()
             || !self.obsolete_generations.is_empty()

@@ -28,48 +28,50 @@ const MIN_LEASE: usize = 2048;
 pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
 
 /// Returns the object's *footprint*: the estimated bytes that it is charged when it is stored at
-/// `key`. This includes the copies of its fields that the scheduler and other components keep.
+/// `key`. It is the sum of the object's memory in the store, and of the copies of its fields that
+/// other components keep, such as a pod's tolerations in the scheduler (`copies::size`).
 pub fn footprint(key: &Key, object: &Encoded) -> u64 {
     // `slot` is the range of the resource version in the JSON.
-    estimate(key, object.json.len() - object.slot.len(), &object.meta)
+    bytes_in_store(key, object.json.len() - object.slot.len(), &object.meta)
         + copies::size(key, &object.meta, &object.json)
 }
 
 impl Entry {
-    /// The bytes that this object is charged.
+    /// The same as [`footprint`], for an object that is already stored.
     pub fn footprint(&self) -> u64 {
-        estimate(&self.key, self.json.len() - self.slot().len(), &self.meta)
+        bytes_in_store(&self.key, self.json.len() - self.slot().len(), &self.meta)
             + copies::size(&self.key, &self.meta, &self.json)
     }
 }
 
-/// Estimates an object's footprint. `json_bytes` excludes the resource version,
-/// whose length the writer cannot control.
-fn estimate(key: &Key, json_bytes: usize, meta: &Meta) -> u64 {
+/// Estimates the memory of an object's JSON, key and parsed metadata. `json_bytes` excludes the
+/// resource version, whose length the writer cannot control.
+fn bytes_in_store(key: &Key, json_bytes: usize, meta: &Meta) -> u64 {
     let min_json = if key.starts_with(LEASES) {
         MIN_LEASE
     } else {
         0
     };
-    let mark = if meta.is_terminating() {
+    let reserved_for_deletion = if meta.is_terminating() {
         0
     } else {
         DELETION_MARK
     };
-    let text = identity_text(key, meta) + copied_text(meta);
-    (json_bytes.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
+    let text = key_and_name_bytes(key, meta) + other_metadata_bytes(meta);
+    (json_bytes.max(min_json) + OVERHEAD + reserved_for_deletion + meta_size(meta) + text) as u64
 }
 
 /// The bytes of the key, and of the parsed name, namespace and UID.
-fn identity_text(key: &Key, meta: &Meta) -> usize {
-    // An index may hold a second copy of the key. Count the larger of that copy and `names`.
+fn key_and_name_bytes(key: &Key, meta: &Meta) -> usize {
+    // A key normally contains the name and the namespace, so charging the key a second time covers
+    // their parsed copies. Only if they are longer than the key is their own length charged.
     let names = meta.name.len() + meta.namespace.len();
     key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID_LENGTH)
 }
 
 /// The bytes of the other strings in the parsed metadata. The labels and the node's name count
 /// twice, because an index has another copy of them.
-fn copied_text(meta: &Meta) -> usize {
+fn other_metadata_bytes(meta: &Meta) -> usize {
     let labels = meta
         .labels
         .iter()
@@ -124,6 +126,7 @@ impl Usage {
         }
     }
 
+    /// Updates the sums after an object's footprint has changed from `old` to `new`.
     fn adjust(&mut self, namespace: &str, old: u64, new: u64) {
         if old == new {
             return;

@@ -340,13 +340,13 @@ pub(crate) fn start_housekeeping(tasks: &Tasks, shared: &SharedState, tail: Arc<
         let mut applied_before = 0;
         for round in 1..=u64::MAX {
             tick.tick().await;
-            watch_cache.shrink(Instant::now());
+            watch_cache.evict_past_bursts(Instant::now());
             cache::sweep(round);
             // Drop the log entries from memory that were already applied at the previous tick.
             tail.lock().release(applied_before);
             applied_before = applied.borrow().map_or(0, |applied| applied.index);
             if round.is_multiple_of(EXPIRE_EVERY_TICKS) {
-                watch_cache.expire(Instant::now());
+                watch_cache.evict_by_age(Instant::now());
             }
         }
     });

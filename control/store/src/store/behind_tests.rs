@@ -29,7 +29,7 @@ use crate::simulation::Disk;
 use crate::store::config::{Limits, StoreConfig, WriteBehind};
 
 /// The number of distinct objects.
-const NAMES: u32 = 12;
+const OBJECTS: u32 = 12;
 
 /// Makes the write-behind start within milliseconds and write in many small steps, so that crashes
 /// often interrupt it.
@@ -65,11 +65,11 @@ async fn open(disk: &Disk, digests: &Digests) -> Store {
 /// A random transaction. About a third are refused or have no effect.
 fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
     let mut txn = Txn::new();
-    let first = random.random_range(0..NAMES);
+    let first = random.random_range(0..OBJECTS);
     for number in 0..random.random_range(1..3) {
         let key = Key::from(format!(
             "/registry/core/configmaps/a/c{}",
-            (first + number) % NAMES
+            (first + number) % OBJECTS
         ));
         let stored = store.snapshot().entry(&key).map(|entry| entry.revision);
         // The weights of `Absent`, `At` and `Any` are 1, 2 and 1.
@@ -95,12 +95,13 @@ fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
     txn
 }
 
-/// Switches to a newer log format, which records an update as a difference from the old object.
+/// Raises the cluster's *level*, the version of the log's formats, to the highest that this store
+/// supports. An update is then logged as a difference from the old object.
 async fn log_updates_as_deltas(store: &Store) {
     let epoch = store.leadership().borrow().unwrap();
-    let reports = BTreeMap::from([(store.identity().node, store.supports())]);
-    // An error is ignored, because the version may have been raised already.
-    let _ = store.raise(epoch, &reports).await;
+    let supported_levels = BTreeMap::from([(store.identity().node, store.supports())]);
+    // The test must pass at either level, so the result does not matter.
+    let _ = store.raise(epoch, &supported_levels).await;
 }
 
 async fn commit_until_power_fails(store: &Store, disk: &Disk, random: &mut StdRng) {
@@ -184,7 +185,7 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
         leader_id,
         index: 0,
     };
-    let puts = (0..NAMES).map(|number| Change::Put {
+    let puts = (0..OBJECTS).map(|number| Change::Put {
         key: Key::from(format!("/registry/core/configmaps/a/c{number}")),
         expect: Expect::Any,
         object: Encoded::new(format!(
@@ -216,7 +217,7 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
         disk.fail_after(operations);
         let objects = changed
             .iter()
-            .map(|one| (one.entry.key.clone(), Some(one.entry.clone())));
+            .map(|change| (change.entry.key.clone(), Some(change.entry.clone())));
         writer.run_jobs(vec![
             Job::Append(vec![entry.clone()], IOFlushed::noop()),
             Job::State {
@@ -228,10 +229,11 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
                 reply: oneshot::channel().0,
             },
         ]);
-        // The batch has completed. Each object is larger than `step`, so it took its own write.
+        // If the power did not fail, the batch has completed. Each object is larger than `step`, so
+        // it took its own write.
         if !disk.is_dead() {
             assert!(
-                operations > u64::from(NAMES),
+                operations > u64::from(OBJECTS),
                 "the objects were not written in steps"
             );
             return;
@@ -239,8 +241,12 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
         // Lose exactly one unflushed write. The simulated disk loses log appends first, so this is
         // the log entry, unless it was flushed before the objects were written.
         disk.restore(disk.unflushed().saturating_sub(1));
-        let lost = recover().unreadable_objects;
-        assert!(lost.is_none(), "after {operations} operations: {lost:?}");
+        // Recovery reports objects that are newer than the log as unreadable.
+        let damage = recover().unreadable_objects;
+        assert!(
+            damage.is_none(),
+            "after {operations} operations: {damage:?}"
+        );
     }
 }
 

@@ -79,7 +79,7 @@ impl Store {
     /// response in flight or a lagging watcher still refers to them. Current objects, their cached
     /// serializations and the watch history do not count.
     pub fn superseded(&self) -> u64 {
-        let cached = self.inner.shared.watch_cache.retained()
+        let cached = self.inner.shared.watch_cache.old_version_bytes()
             + crate::watch::event::cached_frame_bytes()
             + entry::cache::serialized_bytes();
         let current_and_cached = self.snapshot().state().memory() + cached as u64;

@@ -51,7 +51,7 @@ impl WideCursors {
 pub(super) struct EvictionRound {
     pub now: Instant,
     /// How long an event or a use counts as recent.
-    pub burst: Duration,
+    pub burst_retention: Duration,
     /// Every watch that spans several kinds has read up to this revision.
     pub read_by_all: Revision,
 }
@@ -59,7 +59,7 @@ pub(super) struct EvictionRound {
 impl EvictionRound {
     /// Whether `event` is kept although its ring is over the limit.
     pub fn spares(&self, demand: &Demand, event: &Event) -> bool {
-        let is_recent = |time: Instant| self.now - time < self.burst;
+        let is_recent = |time: Instant| self.now - time < self.burst_retention;
         let is_in_use = demand.watches > 0 || demand.last_use.is_some_and(is_recent);
         is_recent(event.seen) && (is_in_use || event.revision > self.read_by_all)
     }

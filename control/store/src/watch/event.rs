@@ -148,7 +148,7 @@ impl Event {
 
     /// The bytes of superseded objects that only this event keeps in memory: the previous version,
     /// and a deleted object.
-    pub(crate) fn retained(&self) -> usize {
+    pub(crate) fn old_version_bytes(&self) -> usize {
         let deleted = (self.kind == EventKind::Deleted).then_some(&self.entry);
         let entries = self.previous.iter().chain(deleted);
         entries
@@ -164,7 +164,8 @@ impl Event {
         // The name is stored twice: in the key, and in the parsed metadata.
         let names = 2 * self.entry.key.len();
         let fixed_overhead = 448;
-        json + self.retained().max(json + meta_size(&self.entry.meta)) + names + fixed_overhead
+        let old_bytes = self.old_version_bytes();
+        json + old_bytes.max(json + meta_size(&self.entry.meta)) + names + fixed_overhead
     }
 }
 

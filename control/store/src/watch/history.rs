@@ -25,7 +25,7 @@ pub(super) struct History {
     /// The sum of the events' estimated memory.
     pub bytes: usize,
     /// The bytes of the replaced and deleted objects that these events keep in memory.
-    pub retained: usize,
+    pub old_version_bytes: usize,
     /// Events up to this revision may have been evicted.
     pub floor: Revision,
     /// The cached frames of the events up to this revision have been freed.
@@ -37,7 +37,7 @@ impl History {
         History {
             events: VecDeque::new(),
             bytes: 0,
-            retained: 0,
+            old_version_bytes: 0,
             floor,
             released: floor,
         }
@@ -69,7 +69,7 @@ impl History {
             "a ring's revisions rise from its floor"
         );
         self.bytes += event.cost();
-        self.retained += event.retained();
+        self.old_version_bytes += event.old_version_bytes();
         self.events.push_back((event.revision, event));
     }
 
@@ -115,7 +115,7 @@ impl History {
     fn pop(&mut self) -> Option<Arc<Event>> {
         let (revision, event) = self.events.pop_front()?;
         self.bytes -= event.cost();
-        self.retained -= event.retained();
+        self.old_version_bytes -= event.old_version_bytes();
         self.floor = revision;
         Some(event)
     }

@@ -3,6 +3,9 @@
 //! The `WatchCache` keeps the watch history, in one ring buffer of events for each kind. A watch
 //! fails with `Gone` if an event that it needs has been evicted.
 //!
+//! A ring may exceed its own byte limit to keep a *burst*: its events of the last 75 s, if a client
+//! may still read them. All rings together also have a total limit, which applies even to bursts.
+//!
 //! A *router* indexes a ring's events by one set of attributes, such as the label `app`.
 
 use std::sync::atomic::AtomicUsize;
@@ -39,7 +42,7 @@ fn publish(cache: &WatchCache, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>
     cache.publish(vec![Arc::new(event)], entry.revision, || ());
 }
 
-/// Returns a cache whose rings hold about ten events.
+/// Returns a cache whose rings hold about ten events, and keep no burst.
 fn small_cache() -> Arc<WatchCache> {
     let limits = RingLimits {
         bytes: 7_000,
@@ -79,7 +82,7 @@ fn watches_of(cache: &Arc<WatchCache>, n: usize, after: u64) -> Vec<Result<Watch
 }
 
 /// Publishes an event for the pod that the watches of `watches_of(cache, n, _)` select.
-fn change(cache: &WatchCache, revision: u64, n: usize) {
+fn change_pod(cache: &WatchCache, revision: u64, n: usize) {
     let name = format!("ns{n}/p{n}");
     publish(
         cache,
@@ -123,7 +126,7 @@ async fn an_event_wakes_only_the_watchers_that_it_concerns() {
         assert!(next.poll_unpin(&mut context).is_pending());
     }
     // Only the seven watches of pod 17 may be woken.
-    change(&cache, 1, 17);
+    change_pod(&cache, 1, 17);
     wait_for_dispatchers().await;
     assert_eq!(wakes.0.load(Ordering::Relaxed), 7);
     waiting.retain_mut(|next| next.poll_unpin(&mut context).is_ready());
@@ -144,7 +147,7 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
             97 | 99 => quiet_pod,
             _ => busy_pod,
         };
-        change(&cache, revision, n);
+        change_pod(&cache, revision, n);
         wait_for_dispatchers().await;
     }
     for mut watch in quiet.into_iter().map(Result::unwrap) {
@@ -168,16 +171,16 @@ async fn a_long_running_watch_can_be_resumed_briefly_and_then_its_router_is_remo
     // oldest events.
     let first = watches_of(&cache, 1, 0);
     for revision in 1..=100 {
-        change(&cache, revision, 3);
+        change_pod(&cache, revision, 3);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     drop(first);
-    cache.expire(Instant::now());
+    cache.evict_by_age(Instant::now());
     // The routers remain for a few seconds, and show that a watch from revision 0 missed nothing.
     assert!(watches_of(&cache, 1, 0).iter().all(Result::is_ok));
     // A minute later the routers are removed, and with them that knowledge.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    cache.expire(Instant::now());
+    cache.evict_by_age(Instant::now());
     assert!(cache.ring(PODS).state.read().routers.is_empty());
     assert!(watches_of(&cache, 1, 0).iter().all(Result::is_err));
 }
@@ -225,10 +228,10 @@ async fn a_watch_is_gone_after_a_reset_or_if_its_dispatcher_falls_behind() {
     let cache = small_cache();
     let mut watches = watches_of(&cache, 1, 0);
     // The dispatcher cannot run meanwhile, so events are evicted before it has indexed them.
-    (1..=100).for_each(|revision| change(&cache, revision, 3));
+    (1..=100).for_each(|revision| change_pod(&cache, revision, 3));
     let mut by_field = watches.pop().unwrap().unwrap();
     assert_eq!(by_field.next().await.unwrap_err(), Gone);
-    // A reset discards all events, as when a snapshot replaces the store's state.
+    // A reset discards all events, as when a Raft snapshot replaces the store's state.
     cache.reset(Revision(200), || ());
     for mut watch in watches.into_iter().map(Result::unwrap) {
         assert_eq!(watch.next().await.unwrap_err(), Gone);
@@ -247,7 +250,7 @@ async fn watches_beyond_the_limit_of_routers_still_get_their_events() {
     // Each label key needs its own router, so these watches use up the limit.
     let _others: Vec<Watch> = (0..200).map(|n| watch(&format!("key{n}"))).collect();
     let mut last = watch("app");
-    change(&cache, 1, 1);
+    change_pod(&cache, 1, 1);
     assert_eq!(next_revision(&mut last), Ok(Some(1)));
     assert_eq!(
         cache.ring(PODS).state.read().routers.len(),
@@ -281,7 +284,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
         .watch(pods.clone(), WatchFilter::default(), Revision(6))
         .unwrap();
     tokio::time::advance(Duration::from_secs(8)).await;
-    cache.expire(Instant::now());
+    cache.evict_by_age(Instant::now());
     // At second 16, revision 6 has expired. `behind` needed it, and `reader` did not.
     assert_eq!(behind.try_next().unwrap_err(), Gone);
     assert_eq!(
@@ -289,7 +292,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
         Some(Revision(7))
     );
     tokio::time::advance(Duration::from_secs(8)).await;
-    cache.expire(Instant::now());
+    cache.evict_by_age(Instant::now());
     // `reader` has read every event, so their expiry does not affect it.
     assert!(reader.try_next().unwrap().is_none());
     assert!(
@@ -306,8 +309,6 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     );
 }
 
-/// The rings of all kinds share a total byte limit. Trimming to that limit evicts events of the
-/// busy kinds, and spares a kind with few events.
 #[tokio::test(start_paused = true)]
 async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_quiet_ones() {
     let cache = WatchCache::new(RingLimits::default(), Revision(0));
@@ -325,14 +326,14 @@ async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_qu
         );
     }
     // To keep events that are younger than `MIN_AGE`, the rings may use twice the limit.
-    cache.trim(100_000);
+    cache.evict_to_total_limit(100_000);
     let bytes = cache.bytes();
     assert!(
         (180_000..=200_000).contains(&bytes),
         "young events: {bytes}"
     );
     tokio::time::advance(MIN_AGE).await;
-    cache.trim(100_000);
+    cache.evict_to_total_limit(100_000);
     assert!(
         (90_000..=100_000).contains(&cache.bytes()),
         "{}",
@@ -357,15 +358,13 @@ async fn a_filter_that_panics_loses_no_event() {
     let mut watch = cache
         .watch(KeyRange::prefix(PODS), filter, Revision(0))
         .unwrap();
-    (1..=3).for_each(|revision| change(&cache, revision, 1));
+    (1..=3).for_each(|revision| change_pod(&cache, revision, 1));
     wait_for_dispatchers().await;
     for revision in 1..=3 {
         assert_eq!(next_revision(&mut watch), Ok(Some(revision)));
     }
 }
 
-/// A *burst* is the events of the last 75 s. `shrink` lets a ring exceed its own byte limit to keep
-/// them, but `trim` still enforces the total limit of all rings.
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     let limits = RingLimits {
@@ -373,8 +372,8 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
         ..RingLimits::default()
     };
     let cache = WatchCache::new(limits, Revision(0));
-    (1..=500).for_each(|revision| change(&cache, revision, 1));
-    cache.trim(100_000);
+    (1..=500).for_each(|revision| change_pod(&cache, revision, 1));
+    cache.evict_to_total_limit(100_000);
     let kept = || cache.changes(PODS, Revision(400), Revision(500));
     let event = kept().unwrap().remove(0);
     assert!(
@@ -387,7 +386,7 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     // The steps end at 1 s, 74 s and 75 s. The frame is freed at 5 s, and the event at 75 s.
     for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        cache.shrink(Instant::now());
+        cache.evict_past_bursts(Instant::now());
         assert_eq!((event.has_frame(), kept().is_ok()), (has_frame, is_kept));
     }
     assert!(
@@ -424,9 +423,12 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
     drop(watch);
 
     tokio::time::advance(MIN_AGE).await;
-    cache.trim(1 << 20);
-    // `retained` is the size of the old object versions that the rings hold.
-    assert!(cache.retained() <= 1 << 20, "{}", cache.retained());
+    cache.evict_to_total_limit(1 << 20);
+    assert!(
+        cache.old_version_bytes() <= 1 << 20,
+        "{}",
+        cache.old_version_bytes()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -481,12 +483,12 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
         }
         tokio::time::advance(Duration::from_secs(seconds_until_burst)).await;
         for revision in 1..=100 {
-            change(&cache, revision, 1);
+            change_pod(&cache, revision, 1);
             if matches!(client, Client::WatchesAndReads(_)) {
                 assert_eq!(next_revision(open.as_mut().unwrap()), Ok(Some(revision)));
             }
         }
-        cache.shrink(Instant::now());
+        cache.evict_past_bursts(Instant::now());
         let kept = cache.changes(PODS, Revision(0), Revision(100));
         assert_eq!(kept.is_ok(), is_kept, "{client:?}, {seconds_until_burst} s");
     }
@@ -496,6 +498,7 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
 fn a_long_name_counts_towards_the_history() {
     let cache = WatchCache::new(RingLimits::default(), Revision(0));
     publish(&cache, None, &pod(1, &"x".repeat(100_000), "n", "a"));
-    // The name counts at least twice, although the JSON does not contain it.
+    // The name is not in this pod's JSON, but counts twice: for the key, and for the parsed
+    // metadata.
     assert!(cache.bytes() > 200_000);
 }

@@ -1,8 +1,9 @@
 //! Tests the salvage of a damaged replica. Each test writes a known history of log entries, damages
 //! the *journal* (the file that holds them), and compares what is salvaged with that history.
 //!
-//! Besides the journal, a replica stores its objects as of some applied entry, and a *guard* file
-//! that records where the log ends.
+//! Besides the journal, a replica has a *guard* file that records where the log ends, and its
+//! objects. The objects on disk are complete up to the entry `last_applied`. A *checkpoint* then
+//! updates them one by one to the entry `checkpoint_end`, so a crash can leave a mix of both.
 
 use std::fs;
 use std::path::Path;
@@ -52,6 +53,7 @@ impl History {
     /// never deleted.
     fn new(random: &mut StdRng) -> Self {
         let mut state = State::default();
+        // Splices need this version (level) of the log's formats.
         state.raise_level(level::Level::SPLICES);
         let (mut log, mut states) = (Vec::new(), Vec::new());
         for index in 0..ENTRIES {
@@ -87,25 +89,38 @@ impl History {
 
     /// Writes a replica, and returns the offset at which each entry ends in the journal.
     ///
-    /// The replica crashed while it was updating its stored objects: the even-numbered ones are
-    /// already as of the entry `until`, and the others are still as of the entry `applied`.
-    fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
+    /// The replica crashed during a checkpoint: the even-numbered objects are already as of the
+    /// entry `checkpoint_end`, and the others are still as of the entry `last_applied`.
+    fn write(
+        &self,
+        config: &StoreConfig,
+        last_applied: usize,
+        checkpoint_end: usize,
+    ) -> Vec<usize> {
         let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
-        let ends = append(&mut *backend, &encryptor, &self.log);
+        let entry_ends = append(&mut *backend, &encryptor, &self.log);
         let objects = (0..OBJECTS).filter_map(|number| {
-            let index = if number % 2 == 0 { until } else { applied };
+            let index = if number % 2 == 0 {
+                checkpoint_end
+            } else {
+                last_applied
+            };
             let entry = self.states[index].get(&key_of(number))?;
             let record = encryptor.encrypt("state", entry.key.as_bytes(), &record::object(entry));
             Some((entry.key.clone(), Some(record)))
         });
-        let record = encryptor.encrypt("applied", b"", &record::applied(&self.applied(applied)));
+        let record = encryptor.encrypt(
+            "applied",
+            b"",
+            &record::applied(&self.applied(last_applied)),
+        );
         backend
             .write_objects(0, objects.collect(), Some(&record))
             .unwrap();
-        // The redo record tells recovery that some objects may be as new as `until`.
+        // The redo record tells recovery that some objects may be as new as `checkpoint_end`.
         let redo = record::redo(&Redo {
             generation: 0,
-            until: self.applied(until),
+            until: self.applied(checkpoint_end),
             skipped: Vec::new(),
         });
         let redo = encryptor.encrypt("meta", names::REDO.as_bytes(), &redo);
@@ -113,28 +128,29 @@ impl History {
         backend.flush().unwrap();
         let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
         guard.advance(ENTRIES as u64, None).unwrap();
-        ends
+        entry_ends
     }
 }
 
 /// Appends `log` to the journal, and returns the offset at which each entry ends.
 fn append(backend: &mut dyn Backend, encryptor: &Encryptor, log: &[LogEntry]) -> Vec<usize> {
-    let (mut records, mut ends) = (Vec::new(), Vec::new());
+    let (mut records, mut entry_ends) = (Vec::new(), Vec::new());
     for entry in log {
         let index = entry.log_id.index;
         let record = encryptor.encrypt("log", &index.to_be_bytes(), &record::log_entry(entry));
-        ends.push(ends.last().unwrap_or(&0) + RECORD_HEADER_BYTES + record.len());
+        entry_ends.push(entry_ends.last().unwrap_or(&0) + RECORD_HEADER_BYTES + record.len());
         records.push((index, record));
     }
     backend.append(records).unwrap();
     backend.flush().unwrap();
-    ends
+    entry_ends
 }
 
 fn config(dir: &Path) -> StoreConfig {
     StoreConfig::single(dir.join("data"), dir.join("keys"))
 }
 
+/// The salvaged objects. A salvage returns them as a backup, in its field `survivor`.
 fn salvaged_state(salvage: &Salvage) -> &State {
     match &salvage.survivor.backup.source {
         Source::Memory(image, _) => &image.0,
@@ -142,36 +158,36 @@ fn salvaged_state(salvage: &Salvage) -> &State {
     }
 }
 
-/// Each seed chooses the entries `applied` and `until` of `History::write`, and damages the log.
-/// For example, with `applied` 5, `until` 12, and a flipped bit in entry 9:
+/// Each seed writes a replica, and damages its log. For example, with `last_applied` 5,
+/// `checkpoint_end` 12, and a flipped bit in entry 9:
 ///
 /// ```text
 /// entries 0..=8           kept
-/// entry 9                 unreadable: the gap
+/// entry 9                 unreadable, so it is the first lost entry
 /// entries 10..=29         readable but lost, so their keys are reported
-/// even-numbered objects   may have changes of the entries 9..=12, and are then "ahead"
+/// even-numbered objects   may have changes of the lost entries 9..=12, and are then reported
 /// ```
 #[test]
 fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
-    let mut objects_ahead = 0;
+    let mut objects_with_lost_changes = 0;
     for seed in 0..24 {
         let mut random = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let (config, history) = (config(dir.path()), History::new(&mut random));
-        let applied = random.random_range(0..ENTRIES / 2);
+        let last_applied = random.random_range(0..ENTRIES / 2);
         let is_interrupted = random.random_range(0..2_usize) == 1;
-        let interrupted_entries = random.random_range(1..ENTRIES / 2);
-        let until = if is_interrupted {
-            applied + interrupted_entries
+        let checkpoint_entries = random.random_range(1..ENTRIES / 2);
+        let checkpoint_end = if is_interrupted {
+            last_applied + checkpoint_entries
         } else {
-            applied
+            last_applied
         };
-        let ends = history.write(&config, applied, until);
+        let entry_ends = history.write(&config, last_applied, checkpoint_end);
         let journal = config.dir.join("sled/journal-0");
         let mut bytes = fs::read(&journal).unwrap();
-        bytes.truncate(ends[ENTRIES - 1]);
+        bytes.truncate(entry_ends[ENTRIES - 1]);
         let offset = random.random_range(0..bytes.len());
-        let damaged_entry = ends.partition_point(|end| *end <= offset);
+        let damaged_entry = entry_ends.partition_point(|end| *end <= offset);
         // The journal is removed, truncated, or has one bit flipped. `unreadable` is the range of
         // the entries that become unreadable.
         let unreadable = match seed % 4 {
@@ -194,15 +210,17 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let refusal = open(&config).err().unwrap().to_string();
         assert!(refusal.contains("caravel datastore salvage"), "{refusal}");
         let salvage = Salvage::read(&config).unwrap().unwrap();
-        // The log is lost from `gap` on, the first entry that is neither applied nor readable.
-        let gap = (applied + 1..ENTRIES).find(|index| unreadable.contains(index));
-        let gap = gap.unwrap_or(ENTRIES);
-        let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
-        let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
-        // Each object must be as of the last entry before the gap (`kept`). Only an object that the
-        // interrupted write has already updated may have changes of lost entries (`newer`).
-        let is_partial = gap <= until;
-        let mut ahead = BTreeSet::new();
+        // The log is lost from the first entry that is neither applied nor readable.
+        let first_lost = (last_applied + 1..ENTRIES).find(|index| unreadable.contains(index));
+        let first_lost = first_lost.unwrap_or(ENTRIES);
+        let readable_but_lost =
+            Vec::from_iter((first_lost..ENTRIES).filter(|index| !unreadable.contains(index)));
+        let before_loss = &history.states[first_lost - 1];
+        let at_checkpoint_end = &history.states[checkpoint_end];
+        // Each object must be as it was before the loss, unless the checkpoint has already updated
+        // it with changes of lost entries.
+        let checkpoint_has_lost_entries = first_lost <= checkpoint_end;
+        let mut with_lost_changes = BTreeSet::new();
         for number in 0..OBJECTS {
             let key = key_of(number);
             let version = |state: &State| {
@@ -211,37 +229,45 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
                     .map(|entry| (entry.revision, entry.json.clone()))
             };
             let found = version(salvaged_state(&salvage));
-            let is_newer = is_partial && number % 2 == 0 && found == version(newer);
-            assert!(found == version(kept) || is_newer, "seed {seed}: {key}");
-            if found.is_some() && found != version(kept) {
-                ahead.insert(key);
+            let is_from_checkpoint = checkpoint_has_lost_entries
+                && number % 2 == 0
+                && found == version(at_checkpoint_end);
+            assert!(
+                found == version(before_loss) || is_from_checkpoint,
+                "seed {seed}: {key}"
+            );
+            if found.is_some() && found != version(before_loss) {
+                with_lost_changes.insert(key);
             }
         }
-        objects_ahead += ahead.len();
+        objects_with_lost_changes += with_lost_changes.len();
         // The reported loss must match the history exactly.
-        let keys = readable
+        let keys = readable_but_lost
             .iter()
             .flat_map(|at| changed_keys(&history.log[*at]));
         let expected = Loss {
-            revision: kept.revision().0,
-            entries: (ENTRIES - gap) as u64,
-            unreadable: (ENTRIES - gap - readable.len()) as u64,
+            revision: before_loss.revision().0,
+            entries: (ENTRIES - first_lost) as u64,
+            unreadable: (ENTRIES - first_lost - readable_but_lost.len()) as u64,
             is_exact: true,
             keys: keys.collect(),
-            is_partial,
-            ahead,
+            is_partial: checkpoint_has_lost_entries,
+            ahead: with_lost_changes,
         };
         assert_eq!(salvage.loss, expected, "seed {seed}");
     }
-    assert!(objects_ahead > 0, "no seed damaged an interrupted write");
+    assert!(
+        objects_with_lost_changes > 0,
+        "no seed damaged an interrupted write"
+    );
 }
 
 #[tokio::test]
 async fn a_salvaged_store_starts_above_the_lost_revisions() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let (applied, until) = (5, 20);
-    History::new(&mut StdRng::seed_from_u64(1)).write(&config, applied, until);
+    let (last_applied, checkpoint_end) = (5, 20);
+    History::new(&mut StdRng::seed_from_u64(1)).write(&config, last_applied, checkpoint_end);
     // An interrupted write of objects is not damage, so there is nothing to salvage yet.
     assert!(Salvage::read(&config).unwrap().is_none());
     fs::remove_file(config.dir.join("sled/journal-0")).unwrap();
@@ -267,8 +293,8 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
         config(dir.path()),
         History::new(&mut StdRng::seed_from_u64(2)),
     );
-    let (applied, until) = (5, 5);
-    history.write(&config, applied, until);
+    let (last_applied, checkpoint_end) = (5, 5);
+    history.write(&config, last_applied, checkpoint_end);
     let (mut backend, encryptor) = open(&config).unwrap().writer.into_parts();
     let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
     // A new leader replaces the entries from index 10 on with one of its own, so the log has 11.
@@ -295,8 +321,8 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
 fn wrong_encryption_keys_are_not_mistaken_for_a_damaged_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    let (applied, until) = (5, 5);
-    History::new(&mut StdRng::seed_from_u64(3)).write(&config, applied, until);
+    let (last_applied, checkpoint_end) = (5, 5);
+    History::new(&mut StdRng::seed_from_u64(3)).write(&config, last_applied, checkpoint_end);
     config.keys_dir = dir.path().join("other");
     KeyRing::open(&config.keys_dir, true).unwrap();
     assert!(Salvage::read(&config).is_err());

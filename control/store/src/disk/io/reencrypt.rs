@@ -96,7 +96,7 @@ impl Writer {
     /// Resets `log_below` once a purge has removed all old log records, or the log is empty.
     fn forget_old_log_if_purged(&mut self) -> io::Result<()> {
         let had_old_log = self.old_key_records.log_below > 0;
-        let is_purge_finished = self.removing_below.is_none();
+        let is_purge_finished = self.pending_removal_below.is_none();
         let is_old_log_gone =
             self.purged_below >= self.old_key_records.log_below || self.log_end == 0;
         if had_old_log && is_purge_finished && is_old_log_gone {

@@ -1,8 +1,12 @@
 //! Reads a snapshot through its indexes and views.
 //!
-//! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
+//! A *view* is a value that is derived from all objects of one kind. `get_or_create_view` builds it
+//! at its first use, from an *update* function that applies one changed object to the view.
+//!
 //! An *index* is a view (of the type `Postings`) that maps strings such as `app=web`, its *terms*,
-//! to the objects that have them.
+//! to the objects that have them. A query is a list of *groups* of terms, and a match needs one
+//! term of each group. The selector `app=web,tier in (a,b)` gives the groups `[app=web]` and
+//! `[tier=a, tier=b]`. A selector without `=` or `in` gives no group.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -17,10 +21,6 @@ use crate::objects::entry::Entry;
 use crate::objects::query::index::{Index, Postings, label_terms, required_terms};
 use crate::objects::query::view::{self, Id, Update, View};
 use crate::objects::state::single_kind;
-
-/// The term under which the index of `select_orphans` lists every object without a controller. It
-/// lets that index serve a selector without `=` or `in`, which has no terms of its own.
-const ANY_ORPHAN: &str = "";
 
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
 
@@ -53,14 +53,12 @@ impl Snapshot {
         range: &KeyRange,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
-        // A match needs one term of each group. The selector `app=web,tier in (a,b)` gives the
-        // groups `[app=web]` and `[tier=a, tier=b]`.
         let groups = required_terms(selector);
         // Each kind has its own label index, so only a range within one kind can use it.
         let kind = single_kind(range).filter(|_| !groups.is_empty());
         let indexed = kind.map(|kind| {
             let make_update = || index_update(|entry| label_terms(&entry.meta));
-            let postings = self.derived::<Postings>(kind, Id::Labels, make_update);
+            let postings = self.get_or_create_view::<Postings>(kind, Id::Labels, make_update);
             self.entries(postings.matching(range, groups))
         });
         // Without an index, scan the range, unless the selector is the one that matches nothing.
@@ -80,12 +78,15 @@ impl Snapshot {
         range: &KeyRange,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
+        // Every orphan gets this term, and every query requires it. So the index can serve even a
+        // selector that gives no group.
+        const ANY_ORPHAN: &str = "";
         let terms = |entry: &Arc<Entry>| match entry.meta.controller() {
             Some(_) => Vec::new(),
             None => [label_terms(&entry.meta), vec![ANY_ORPHAN.to_owned()]].concat(),
         };
         let postings = single_kind(range).map_or_else(Arc::default, |kind| {
-            self.derived::<Postings>(kind, Id::Orphans, || index_update(terms))
+            self.get_or_create_view::<Postings>(kind, Id::Orphans, || index_update(terms))
         });
         let mut groups = required_terms(selector);
         groups.push(vec![ANY_ORPHAN.to_owned()]);
@@ -110,7 +111,7 @@ impl Snapshot {
     {
         let postings = single_kind(range).map_or_else(Arc::default, |kind| {
             let make_update = || index_update(terms.clone());
-            self.derived::<Postings>(kind, Id::Named(name.into()), make_update)
+            self.get_or_create_view::<Postings>(kind, Id::Named(name.into()), make_update)
         });
         self.entries(postings.matching(range, query_for(term)))
     }
@@ -126,7 +127,7 @@ impl Snapshot {
             })
         };
         let kind = V::Kind::resource_type().prefix(None);
-        self.derived(&kind.start, Id::Type(TypeId::of::<V>()), make_update)
+        self.get_or_create_view(&kind.start, Id::Type(TypeId::of::<V>()), make_update)
     }
 
     /// How many objects of a kind are in `namespace`.
@@ -147,7 +148,8 @@ impl Snapshot {
             })
         };
         let kind = resource_type.prefix(None).start;
-        let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, make_update);
+        let counts =
+            self.get_or_create_view::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, make_update);
         counts.get(namespace).copied().unwrap_or(0)
     }
 
@@ -176,13 +178,13 @@ impl Snapshot {
     fn postings<K: Kind>(&self, index: &'static Index<K>) -> Arc<Postings> {
         let id = Id::Static(std::ptr::from_ref(index).addr());
         let make_update = || index_update(|entry| index.terms(entry));
-        self.derived(&K::resource_type().prefix(None).start, id, make_update)
+        self.get_or_create_view(&K::resource_type().prefix(None).start, id, make_update)
     }
 
     /// Returns the view `id` of the kind with the key prefix `kind`. `make_update` builds the
     /// function that applies a changed object to the view. It is called only if the store does not
     /// have that view yet.
-    fn derived<V: Default + Send + Sync + 'static>(
+    fn get_or_create_view<V: Default + Send + Sync + 'static>(
         &self,
         kind: &str,
         id: Id,
@@ -194,8 +196,8 @@ impl Snapshot {
         let view_key = (Arc::from(kind), id);
         // `self.views` caches the views that this snapshot has read. On a miss, take the view that
         // all snapshots share, and bring it to this snapshot's revision.
-        let known = self.views.lock().get(&view_key).cloned();
-        let value = known.unwrap_or_else(|| {
+        let already_read = self.views.lock().get(&view_key).cloned();
+        let value = already_read.unwrap_or_else(|| {
             let slot = self.state.views.slot(&view_key, make_update);
             let value = slot.read(objects, self.revision());
             self.views.lock().insert(view_key, value.clone());

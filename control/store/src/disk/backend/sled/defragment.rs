@@ -49,10 +49,13 @@ impl SledBackend {
 
     /// The trees of the Raft log, of the metadata, and of each set of objects.
     fn trees(&mut self) -> impl Iterator<Item = &mut Tree> {
-        let states = self.states.values_mut().map(|state| &mut state.tree);
+        let objects = self
+            .generations
+            .values_mut()
+            .map(|generation| &mut generation.tree);
         [&mut self.log.tree, &mut self.meta]
             .into_iter()
-            .chain(states)
+            .chain(objects)
     }
 
     pub(super) fn begin_defragmentation(&mut self) {

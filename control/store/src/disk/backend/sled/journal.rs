@@ -195,19 +195,19 @@ impl Journal {
 
     /// Starts a new round. Until the round's first write, reopening the file still finds the old
     /// records.
-    pub fn restart(&mut self) {
+    pub fn start_new_round(&mut self) {
         (self.end, self.last_checksum) = (0, caravel_host::random::value());
     }
 
     /// Durably discards the record at `extent` and all later ones.
-    pub fn cut(&mut self, extent: &Extent) -> io::Result<()> {
+    pub fn discard_from(&mut self, extent: &Extent) -> io::Result<()> {
         (self.end, self.last_checksum) = (extent.start(), extent.previous_checksum);
         self.end_chain()
     }
 
     /// Durably discards all records.
     pub fn clear(&mut self) -> io::Result<()> {
-        self.restart();
+        self.start_new_round();
         self.end_chain()
     }
 
@@ -317,7 +317,7 @@ mod tests {
         journal.write(&sample_records(1..30)).unwrap();
         journal.write(&sample_records(30..40)).unwrap();
         assert_eq!(found(&path), sample_records(1..40));
-        journal.restart();
+        journal.start_new_round();
         // Records 8 to 10 have the same lengths as records 1 to 3, so the stale fourth record
         // follows directly.
         journal.write(&sample_records(8..11)).unwrap();
@@ -335,7 +335,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut journal) = new_journal(&dir);
         let extents = journal.write(&sample_records(1..30)).unwrap();
-        journal.cut(&extents[9]).unwrap();
+        journal.discard_from(&extents[9]).unwrap();
         assert_eq!(found(&path), sample_records(1..10));
         // The new record has the same length as the old one, so the stale records follow directly.
         let other = (10, vec![0xff; sample_records(10..11)[0].1.len()]);

@@ -12,7 +12,13 @@
 //!           ^ must be purged or copied to sled before the active journal is full
 //! ```
 //!
-//! sled stores a long record as several rows, its *pieces*.
+//! The caller makes records durable with [`Log::append`] and [`Log::try_write`]. If `try_write`
+//! returns false, the caller copies the other journal's records to sled, syncs sled, calls
+//! [`Log::note_sled_synced`], and tries again. Records that do not fit even then bypass the
+//! journals: the caller passes them to sled with [`Log::copy_all_to_sled`], and syncs again.
+//!
+//! sled stores a long record as several rows, its *pieces*. The argument `disk` counts the bytes
+//! that are written to sled, and syncs sled whenever enough have added up.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -52,17 +58,16 @@ pub struct Log {
     /// The records that are only in a journal, in order. Their indexes are higher than those of the
     /// records in sled.
     journal_only: VecDeque<JournalRecord>,
-    /// Whether sled has an unsynced truncation, or unsynced records that no journal has. No journal
-    /// is written until sled is synced, or a crash could keep newer records but lose those changes.
-    sled_is_ahead: bool,
-    /// The bytes that are due to be copied to sled, according to `COPY_RATIO`, and have not been
-    /// copied yet.
-    owed: usize,
-    /// Whether records were copied to sled or purged since sled's last sync. After a crash, those
-    /// records may be needed from their journal again, so the journals must not swap until a sync.
-    reuse_needs_sync: bool,
+    /// Set by a truncation, and by records that bypass the journals. Without a sync, a crash could
+    /// lose that change in sled, but keep the newer records in a journal.
+    sync_sled_before_write: bool,
+    /// Writes add to this according to `COPY_RATIO`, and `take_bytes_due_for_copy` subtracts.
+    bytes_due_for_copy: usize,
+    /// Set by a copy to sled, and by a purge. A crash before the sync undoes either, and the
+    /// records are then needed from their journal again. So a swap must not overwrite them yet.
+    sync_sled_before_swap: bool,
     /// The bytes written to the journals since the last call of `take_written`.
-    written: usize,
+    recently_written_bytes: usize,
 }
 
 impl Log {
@@ -95,10 +100,10 @@ impl Log {
             active: journal_only.last().map_or(0, |record| record.journal),
             unwritten: Vec::new(),
             journal_only: journal_only.into(),
-            sled_is_ahead: false,
-            owed: 0,
-            reuse_needs_sync: false,
-            written: 0,
+            sync_sled_before_write: false,
+            bytes_due_for_copy: 0,
+            sync_sled_before_swap: false,
+            recently_written_bytes: 0,
         })
     }
 
@@ -107,10 +112,9 @@ impl Log {
     }
 
     /// Appends the unwritten records to the active journal and syncs it. Returns false, without
-    /// writing, if sled must first be synced, or if the other journal's records must first be
-    /// copied to sled.
-    pub fn write(&mut self) -> io::Result<bool> {
-        if self.sled_is_ahead || !self.make_room() {
+    /// writing, if sled must first be synced, or if no journal has room for the records.
+    pub fn try_write(&mut self) -> io::Result<bool> {
+        if self.sync_sled_before_write || !self.make_room() {
             return Ok(false);
         }
         if self.unwritten.is_empty() {
@@ -119,9 +123,9 @@ impl Log {
         let extents = self.journals[self.active].write(&self.unwritten)?;
         let journal = self.active;
         let bytes: usize = extents.iter().map(Extent::length).sum();
-        self.written += bytes;
+        self.recently_written_bytes += bytes;
         if self.is_copy_due() {
-            self.owed += COPY_RATIO * bytes;
+            self.bytes_due_for_copy += COPY_RATIO * bytes;
         }
         for ((index, _), extent) in self.unwritten.drain(..).zip(extents) {
             self.journal_only.push_back(JournalRecord {
@@ -133,22 +137,23 @@ impl Log {
         Ok(true)
     }
 
-    /// Switches journals if the active one is full and the other is no longer needed. Returns
+    /// Swaps the journals if the active one is full and the other is no longer needed. Returns
     /// whether the unwritten records then fit.
     fn make_room(&mut self) -> bool {
         if self.journals[self.active].fits(&self.unwritten) {
             return true;
         }
-        if self.reuse_needs_sync || self.other_journal_is_needed() {
+        if self.sync_sled_before_swap || self.other_journal_is_needed() {
             return false;
         }
-        self.switch();
+        self.swap_journals();
         self.journals[self.active].fits(&self.unwritten)
     }
 
-    fn switch(&mut self) {
+    /// Makes the other journal the active one. The next write overwrites it from its start.
+    fn swap_journals(&mut self) {
         self.active = 1 - self.active;
-        self.journals[self.active].restart();
+        self.journals[self.active].start_new_round();
     }
 
     /// Whether the other journal still has records that sled lacks.
@@ -162,22 +167,22 @@ impl Log {
         self.other_journal_is_needed() && self.journals[self.active].is_half_full()
     }
 
-    /// Returns how many bytes to copy to sled now, at most `most`, and subtracts them from the
-    /// bytes that are owed. `most` keeps each copy short, because the next commit waits for it.
-    pub fn take_owed(&mut self, most: usize) -> usize {
-        let taken = self.owed.min(most);
-        self.owed -= taken;
+    /// Returns how many bytes to copy to sled now. The limit `most` keeps each copy short, because
+    /// the next commit waits for it.
+    pub fn take_bytes_due_for_copy(&mut self, most: usize) -> usize {
+        let taken = self.bytes_due_for_copy.min(most);
+        self.bytes_due_for_copy -= taken;
         taken
     }
 
-    /// Copies about `limit` bytes of the oldest journal-only records to sled. Returns the bytes copied.
+    /// Copies about `limit` bytes of the oldest journal-only records to sled, and returns how many.
     pub fn copy_to_sled(&mut self, limit: usize, disk: &mut Disk) -> io::Result<usize> {
         let mut copied = 0;
         while copied < limit
             && let Some(oldest) = self.journal_only.pop_front()
         {
             let record = self.journals[oldest.journal].read(&oldest.extent)?;
-            self.reuse_needs_sync = true;
+            self.sync_sled_before_swap = true;
             insert(&mut self.tree, oldest.index, &record, disk)?;
             copied += record.len();
         }
@@ -188,16 +193,15 @@ impl Log {
     pub fn copy_all_to_sled(&mut self, disk: &mut Disk) -> io::Result<()> {
         self.copy_to_sled(usize::MAX, disk)?;
         for (index, record) in self.unwritten.drain(..) {
-            self.sled_is_ahead = true;
+            self.sync_sled_before_write = true;
             insert(&mut self.tree, index, &record, disk)?;
         }
         Ok(())
     }
 
-    /// Records that sled has been synced.
-    pub fn synced(&mut self) {
-        self.sled_is_ahead = false;
-        self.reuse_needs_sync = false;
+    pub fn note_sled_synced(&mut self) {
+        self.sync_sled_before_write = false;
+        self.sync_sled_before_swap = false;
     }
 
     /// Removes every record from `from` on: from memory, then from the journals, then from sled.
@@ -215,12 +219,13 @@ impl Log {
                 self.journals[journal].clear()?;
             }
         } else if let Some(first_removed) = self.journal_only.get(kept) {
-            // If the cut is in the older journal, that journal becomes the active one again.
+            // If the removal begins in the other journal, all records of the active one are
+            // removed, and the other journal becomes the active one again.
             if first_removed.journal != self.active {
                 self.journals[self.active].clear()?;
                 self.active = first_removed.journal;
             }
-            self.journals[first_removed.journal].cut(&first_removed.extent)?;
+            self.journals[first_removed.journal].discard_from(&first_removed.extent)?;
         }
         self.journal_only.truncate(kept);
         self.truncate_sled(from)
@@ -240,7 +245,7 @@ impl Log {
                 self.tree.remove(key.map_err(to_io_error)?)?;
             }
         }
-        self.sled_is_ahead = true;
+        self.sync_sled_before_write = true;
         Ok(())
     }
 
@@ -251,8 +256,7 @@ impl Log {
             .journal_only
             .partition_point(|record| record.index < below);
         self.journal_only.drain(..gone);
-        // The purged records' journal must not be reused until the purge is durable.
-        self.reuse_needs_sync = true;
+        self.sync_sled_before_swap = true;
         let rows = self.tree.range(..below.to_be_bytes());
         remove_some(rows, &mut self.tree, limit)
     }
@@ -303,8 +307,8 @@ impl Log {
             } else if joiner.is_open() {
                 joiner.further(&value)?
             } else {
-                // A piece of a half-purged record. If a needed record is missing, the caller detects the gap in the
-                // indexes.
+                // A piece of a half-purged record. If a needed record is missing, the caller
+                // detects the gap in the indexes.
                 None
             };
             if let Some((index, record)) = complete {
@@ -315,7 +319,7 @@ impl Log {
     }
 
     /// The journal files that will need more disk space, now or soon.
-    pub fn growing(&self) -> impl Iterator<Item = &File> {
+    pub fn growing_files(&self) -> impl Iterator<Item = &File> {
         let active = &self.journals[self.active];
         let other = &self.journals[1 - self.active];
         let needed_soon = active.is_half_full().then_some(other);
@@ -329,7 +333,7 @@ impl Log {
 ///
 /// The first piece is written last, so a partly written (*torn*) record has no first piece. Pieces
 /// are inserted one by one, because sled preserves the order of inserts across a power failure, and
-/// a sled batch would cost two more writes. `count_write` may sync sled between two pieces.
+/// a sled batch would cost two more writes.
 fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
     let pieces = pieces(record);
     let count = pieces.len() as u32;
@@ -383,7 +387,7 @@ mod tests {
         while log.active == 0 {
             last += 1;
             log.append(vec![(last, vec![7; 100])]);
-            assert!(log.write().unwrap());
+            assert!(log.try_write().unwrap());
         }
         // Writes to the newer journal fail from now on.
         log.journals[1].fail(&dir.path().join(JOURNALS[1]));

@@ -47,7 +47,7 @@ pub struct Object {
     /// The number of pieces.
     pub pieces: u32,
     /// The name of the object's first row, if the object has the old layout.
-    pub old_row: Option<IVec>,
+    pub old_row_key: Option<IVec>,
 }
 
 fn is_long(key: &str) -> bool {
@@ -72,7 +72,7 @@ pub fn first_row(key: &str) -> Vec<u8> {
 
 /// The name that release 0.5.0 gives to the first row of an object with a long key. Returns `None`
 /// for a short key, and for a key with NUL, which that release cannot read back.
-pub fn old_row(key: &str) -> Option<Vec<u8>> {
+pub fn old_row_key(key: &str) -> Option<Vec<u8>> {
     (is_long(key) && !key.contains('\0')).then(|| [&[SHORT], key.as_bytes()].concat())
 }
 
@@ -203,7 +203,7 @@ fn read(tree: &Tree, name: IVec, value: &[u8]) -> io::Result<Object> {
             key: Key::from(key),
             record: Some(record.to_vec()),
             pieces: count,
-            old_row: None,
+            old_row_key: None,
         });
     }
     // Otherwise the key is in the name. The object has the old layout if the current layout would
@@ -223,7 +223,7 @@ fn read(tree: &Tree, name: IVec, value: &[u8]) -> io::Result<Object> {
         key: Key::from(key),
         record,
         pieces: count,
-        old_row: has_old_layout.then_some(name),
+        old_row_key: has_old_layout.then_some(name),
     })
 }
 

@@ -47,7 +47,7 @@ impl SledBackend {
     fn may_begin_defragmentation(&self) -> bool {
         // There is a second set of objects while a Raft snapshot is being installed, and until the
         // objects that it replaced have been removed.
-        let has_one_set_of_objects = self.states.len() == 1;
+        let has_one_set_of_objects = self.generations.len() == 1;
         let is_deleting_old_database = self.disposal.is_running();
         has_one_set_of_objects && !is_deleting_old_database
     }

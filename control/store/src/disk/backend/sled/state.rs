@@ -1,9 +1,9 @@
-//! The sled tree that holds one full set of objects, and the layout of each object in that tree.
+//! A *generation*: the sled tree that holds one full set of objects, and each object's layout.
 //!
-//! An object is split into pieces, and each piece is one *row* (key-value pair) of the tree.
-//!
-//! Earlier releases put the object's whole key into each row's key. The current layout uses a hash
-//! instead if the object's key is long. A *migration* converts an object to the current layout.
+//! An object is split into pieces, and each piece is one *row* (key-value pair) of the tree. A
+//! *row key* is derived from the object's key. In the *old layout* of earlier releases, it contains
+//! the object's whole key. The *current layout* uses a hash instead if the object's key is long.
+//! A *migration* converts an object to the current layout.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,18 +15,18 @@ use super::disk::Disk;
 use super::tree::Tree;
 use super::{catch_panic, objects};
 
-pub struct State {
+pub struct Generation {
     pub tree: Tree,
     /// The number of pieces of each object that has more than one.
     pub pieces: HashMap<Key, u32>,
-    /// The key of the first row of each object that still has the old layout. These objects are not
+    /// The first row key of each object that still has the old layout. These objects are not
     /// migrated when the database is opened, because the upgrade may be rolled back.
     pub unmigrated: HashMap<Key, IVec>,
 }
 
-impl State {
+impl Generation {
     pub fn new(tree: Tree) -> Self {
-        State {
+        Generation {
             tree,
             pieces: HashMap::new(),
             unmigrated: HashMap::new(),
@@ -34,15 +34,15 @@ impl State {
     }
 
     /// Migrates one object.
-    pub fn migrate(&mut self, disk: &mut Disk, key: Key, old_row: &IVec) -> io::Result<()> {
-        let pieces = catch_panic(|| objects::migrate(&mut self.tree, disk, old_row))?;
+    pub fn migrate(&mut self, disk: &mut Disk, key: Key, old_row_key: &IVec) -> io::Result<()> {
+        let pieces = catch_panic(|| objects::migrate(&mut self.tree, disk, old_row_key))?;
         self.pieces.insert(key, pieces);
         Ok(())
     }
 
-    /// Prepares the write of an object, or its removal if `record` is `None`. Returns the key of
-    /// the object's first row, and the content to store. While an upgrade may be rolled back
-    /// (`is_on_trial`), a long key keeps the layout that the earlier release can read.
+    /// Prepares the write of an object, or its removal if `record` is `None`. Returns the row key
+    /// of the object's first piece, and the content to store. `is_on_trial` means that an upgrade
+    /// may still be rolled back.
     pub fn lay_out(
         &mut self,
         disk: &mut Disk,
@@ -50,22 +50,28 @@ impl State {
         record: Option<Vec<u8>>,
         is_on_trial: bool,
     ) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
-        let row = objects::first_row(key);
-        let old_row = self.unmigrated.remove(key);
-        // `objects::old_row` returns `None` for a short key. An object that already has the current
-        // layout keeps it.
+        let current_row_key = objects::first_row(key);
+        let unmigrated_row_key = self.unmigrated.remove(key);
+        // Use the old layout, which the earlier release can read, if all of these hold: the upgrade
+        // is on trial, the object's key is long, and the object is not in the current layout yet.
         if is_on_trial
-            && let Some(old_row) = objects::old_row(key)
-            && self.tree.get(&row)?.is_none()
+            && let Some(old_row_key) = objects::old_row_key(key)
+            && self.tree.get(&current_row_key)?.is_none()
         {
             if record.is_some() {
-                self.unmigrated.insert(key.clone(), old_row[..].into());
+                self.unmigrated.insert(key.clone(), old_row_key[..].into());
             }
-            return Ok((old_row, record));
+            return Ok((old_row_key, record));
         }
-        if let Some(old_row) = old_row {
-            self.migrate(disk, key.clone(), &old_row)?;
+        // The caller overwrites or removes only the rows of the current layout. Migrate first, or
+        // the old rows would stay, and a removed object would reappear at the next start.
+        if let Some(unmigrated_row_key) = unmigrated_row_key {
+            self.migrate(disk, key.clone(), &unmigrated_row_key)?;
         }
-        Ok((row, record.map(|record| objects::content(key, record))))
+        // A hash does not reveal the object's key, so `content` puts a long key before the record.
+        Ok((
+            current_row_key,
+            record.map(|record| objects::content(key, record)),
+        ))
     }
 }

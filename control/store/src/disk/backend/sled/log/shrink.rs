@@ -25,9 +25,9 @@ pub enum Shrink {
     Trim { journal: usize, length: usize },
     /// Moves the last records of the other journal to sled.
     Drain,
-    /// Switches to the other journal early, because the active journal begins with records that are
-    /// no longer needed. A later step can then shrink that file.
-    Switch,
+    /// Swaps the journals early, because the active journal begins with records that are no longer
+    /// needed. A later step can then shrink that file.
+    Swap,
 }
 
 impl Log {
@@ -35,11 +35,11 @@ impl Log {
     ///
     /// 1. `Drain`, if the other journal has needed records, but they fill only a small part of it.
     /// 2. `Trim` of the other journal, if it has no needed records.
-    /// 3. `Switch`, if the other journal has no needed records, and the active one has a long
+    /// 3. `Swap`, if the other journal has no needed records, and the active one has a long
     ///    unused start.
     /// 4. `Trim` of the active journal's unused end.
     ///
-    /// Up to `slack` wasted bytes are tolerated. `Drain` and `Switch` use extra disk space until a
+    /// Up to `slack` wasted bytes are tolerated. `Drain` and `Swap` use extra disk space until a
     /// later `Trim`, so they are chosen only if `may_grow` is true.
     pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
         let (active, other) = (self.active, 1 - self.active);
@@ -64,7 +64,7 @@ impl Log {
             }
             let has_unused_start = first_needed > slack;
             if may_grow && has_unused_start {
-                return Some(Shrink::Switch);
+                return Some(Shrink::Swap);
             }
         }
         self.next_trim(active, active_end, slack)
@@ -95,8 +95,8 @@ impl Log {
                 self.journals[journal].trim(length)
             }
             Shrink::Drain => self.copy_to_sled(limit, disk).map(drop),
-            Shrink::Switch => {
-                self.switch();
+            Shrink::Swap => {
+                self.swap_journals();
                 self.journals[self.active].clear()
             }
         }
@@ -104,7 +104,7 @@ impl Log {
 
     /// Bytes written to the journals since the last call.
     pub fn take_written(&mut self) -> usize {
-        std::mem::take(&mut self.written)
+        std::mem::take(&mut self.recently_written_bytes)
     }
 
     /// The bytes of the records that are in a journal and not in sled.

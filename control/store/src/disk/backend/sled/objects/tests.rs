@@ -1,8 +1,17 @@
 //! Tests that objects which release 0.5.0 stored in sled can still be read and changed.
 //!
-//! An object is stored in pieces of 4 KiB, each in one row (key-value pair) of sled. 0.5.0 put the
-//! object's key into the row's key unchanged. The current layout escapes NUL and hashes long keys,
-//! so old rows must be migrated. The tests build the old rows without the product's code.
+//! An object is stored in pieces of 4 KiB, each in one row (key-value pair) of sled. In 0.5.0, the
+//! object with the key `/x` has these row keys, with bytes in hex:
+//!
+//! ```text
+//! piece 0:   "k/x"
+//! piece 1:   "k/x" 00 00 00 00 01      NUL, and the piece's index in four big-endian bytes
+//! ```
+//!
+//! The only row that belongs to no object is `a`, which records the last applied log entry.
+//!
+//! The current layout escapes NUL and hashes long keys, so old rows must be migrated. The tests
+//! build the old rows without the product's code.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,9 +36,8 @@ fn object(name: &str, pieces: usize) -> (Key, Vec<u8>) {
     (Key::from(key), record.collect())
 }
 
-/// Encodes objects as release 0.5.0 did. The first piece's row has the object's key, and its value
-/// begins with the byte 1 and the number of pieces. Each later row appends NUL and the piece's
-/// index to the key.
+/// Encodes objects as release 0.5.0 did. The value of piece 0 begins with the byte 1 and the number
+/// of pieces.
 fn rows_of_0_5(objects: &Objects) -> Rows {
     let mut rows = Rows::new();
     for (key, record) in objects {
@@ -68,7 +76,10 @@ fn write_rows(dir: &Path, rows: Rows) {
 }
 
 fn read_rows(backend: &SledBackend) -> Rows {
-    let rows = backend.states[&GENERATION].tree.iter().map(Result::unwrap);
+    let rows = backend.generations[&GENERATION]
+        .tree
+        .iter()
+        .map(Result::unwrap);
     rows.map(|(row, value)| (row.to_vec(), value.to_vec()))
         .collect()
 }
@@ -84,16 +95,26 @@ fn load(backend: &mut SledBackend) -> io::Result<Objects> {
 
 #[test]
 fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
+    // The rows of the first five objects interleave. Some of their row keys, in sorted order:
+    //
+    //   bytes after ".../a"    piece
+    //   (none)                 0 of "a"
+    //   00                     0 of "a\0"
+    //   00 00                  0 of "a\0\0"
+    //   00 00 00 00 00 01      1 of "a\0"
+    //   00 00 00 00 01         1 of "a"
+    //   00 00 00 00 01 00      256 of "a\0"
+    //   00 00 00 00 01 78      0 of "a\0\0\0\0\x01x"
+    //   00 00 00 00 02         2 of "a"
+    //   00 00 00 00 03         0 of "a\0\0\0\0\x03"
     let mut expected = Objects::from([
         object("a", 3),
-        // The rows of this object and of `a` interleave: piece 256 sorts after piece 1 of `a`.
         object("a\0", 258),
         object("a\0\0", 1),
-        // These sort between the pieces of `a`, and directly after them.
         object("a\0\0\0\0\x01x", 2),
         object("a\0\0\0\0\x03", 2),
         object("b", 1),
-        // This object's first row has the key that a second piece of `b` would have.
+        // Piece 0 of this object has the row key that a piece 1 of "b" would have.
         object("b\0\0\0\0\x01", 2),
         object("reader\0x", 1),
         object("z", 2),
@@ -178,7 +199,7 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
 
     let removals = expected.into_keys().map(|key| (key, None)).collect();
     backend.write_objects(GENERATION, removals, None).unwrap();
-    // The only row left has the key `a`. It is no object, but records the last applied log entry.
+    // Only the row with the last applied log entry is left.
     assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
 }
 
@@ -214,8 +235,8 @@ fn an_interrupted_migration_is_completed() {
     for name in ["r".repeat(1000), "\0".repeat(300), "a\0".into()] {
         let (key, record) = object(&name, 3);
         let expected = Objects::from([(key.clone(), record.clone())]);
-        let old = Vec::from_iter(rows_of_0_5(&expected));
-        for deleted_rows in 0..old.len() {
+        let old_rows = Vec::from_iter(rows_of_0_5(&expected));
+        for deleted_rows in 0..old_rows.len() {
             let dir = tempfile::tempdir().unwrap();
             let mut backend = open(dir.path());
             let ops = vec![(key.clone(), Some(record.clone()))];
@@ -223,8 +244,8 @@ fn an_interrupted_migration_is_completed() {
             let migrated = read_rows(&backend);
             // Imitate a crash after the new rows were written and some old rows were deleted.
             // The first old row is deleted last, so it is always among the rows that are put back.
-            let tree = &mut backend.states.get_mut(&GENERATION).unwrap().tree;
-            for (row, value) in old[..1].iter().chain(&old[1 + deleted_rows..]) {
+            let tree = &mut backend.generations.get_mut(&GENERATION).unwrap().tree;
+            for (row, value) in old_rows[..1].iter().chain(&old_rows[1 + deleted_rows..]) {
                 tree.insert(row, value.clone()).unwrap();
             }
             assert!(load(&mut backend).unwrap() == expected);
