@@ -241,6 +241,9 @@ pub struct ServerArgs {
     /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. After the first start, used only to find servers whose addresses have changed.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,
+    // `--token` has two uses. A joining server presents it to the cluster. A server that creates a
+    // cluster instead makes it the secret that admits other machines. `--server-token` has only the
+    // second use, and wins if both flags are set.
     /// Join token for a server, from `caravel member add` or `caravel token create --role server`. Or a secret of your choice:
     /// a cluster that is created with it admits nodes and servers with it.
     #[arg(long = "token", env = "CARAVEL_JOIN_TOKEN", hide_env_values = true)]

@@ -95,7 +95,7 @@ fn report_start(role: &str, args: &[OsString]) {
     if !is_awaited {
         return;
     }
-    let report = match commands::machine::install::settings::of_flags(role, args) {
+    let report = match commands::machine::install::settings::from_flags(role, args) {
         Ok(overrides) => Report::Started(overrides),
         Err(error) => Report::Failed(describe(&error)),
     };
@@ -180,7 +180,7 @@ fn parse_command_line(
     };
     // A key such as `disable-kube-proxy: false` produces no flag, so clap has not seen it. Mark the
     // setting as given, or this machine would inherit the cluster's value.
-    cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut cli.command, &merged.settings);
+    cli::daemon::cluster_wide::mark_file_settings_as_given(&mut cli.command, &merged.settings);
     // As in k3s, a server can join a cluster with the key `server`.
     config_file::hazards::join_by_server_key(&mut cli.command, &merged);
     Ok((cli, merged))

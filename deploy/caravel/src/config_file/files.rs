@@ -10,7 +10,7 @@ pub(super) struct Files {
     pub settings: Vec<Setting>,
     /// The paths of the drop-ins, if this machine ignores drop-ins and the `K3S_*` variables. A
     /// machine that was installed with release 0.5.0 or earlier does so.
-    pub ignored: Option<Vec<String>>,
+    pub ignored_drop_ins: Option<Vec<String>>,
 }
 
 /// Reads the file `named`, or the default file, and its drop-ins. A named file may be absent only
@@ -39,8 +39,11 @@ pub(super) fn load(
     // A machine that was installed with release 0.5.0 or earlier ignores drop-ins, unless the main
     // file sets `read-k3s-sources`. The call removes that key from `settings`.
     if !upgraded::reads_k3s_sources(&mut settings, flag_value) {
-        let ignored = Some(drop_ins.unwrap_or_default());
-        return Ok(Files { settings, ignored });
+        let ignored_drop_ins = Some(drop_ins.unwrap_or_default());
+        return Ok(Files {
+            settings,
+            ignored_drop_ins,
+        });
     }
     let drop_ins = drop_ins.map_err(|source| FileError::Read {
         path: directory,
@@ -52,7 +55,7 @@ pub(super) fn load(
     }
     Ok(Files {
         settings,
-        ignored: None,
+        ignored_drop_ins: None,
     })
 }
 

@@ -1,11 +1,16 @@
-//! Detects settings that parse, but most likely do not do what their author intended.
+//! Handles settings that are valid, but may not do what their author intended. The worst case is a
+//! server that was meant to join a cluster, and creates a second one. Such a setting is an error
+//! only before the cluster is created. Later it is a warning, because the existing cluster works.
 //!
-//! Such a setting is an error only for a server that is about to create a cluster. In every other
-//! case it is a warning, because the existing cluster works.
+//! A daemon calls three functions at its start, with the merged configuration `file`:
 //!
-//! `file` is the merged contents of the configuration files. A server and a node on one machine may
-//! share them. The node finds its cluster's URL in the key `server`, and a joining server finds it
-//! in the key `join`. k3s uses the key `server` for both.
+//! 1. [`join_by_server_key`] sets `--join` from the key `server`, as k3s would.
+//! 2. [`refuse_second_cluster`] fails if a new server has a cluster's token, but not its URL.
+//! 3. [`warn`] reports the settings that have no effect.
+//!
+//! In Caravel, a node finds its cluster's URL in the key `server`, and a joining server finds it in
+//! the key `join`. k3s uses the key `server` for both. A server and a node on one machine may share
+//! the file, so the keys `server` and `token` (`args.join_token`) may be meant for either.
 
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
@@ -15,27 +20,17 @@ use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// Lets a server join with the keys `server` and `token`, as in k3s, by treating `server` as
-/// `join`. The key may instead be meant for a node that shares the file, so a new server decides by
-/// its other settings:
-///
-/// ```text
-/// other settings                     without cluster-init   with cluster-init
-/// a secret that the user chose       joins                  joins
-/// a token that a cluster issued      joins                  creates a cluster
-/// a token file that is missing       joins                  creates a cluster
-/// no token, or server-token is set   creates a cluster      creates a cluster
-/// ```
+/// Copies the URLs in the key `server` to `args.join`, if this server is meant to join them.
 pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let args = match command {
         Command::Server(args) => args.as_mut(),
         Command::Up(args) => &mut args.server,
         _ => return,
     };
-    let Some(server) = file.get("server") else {
+    let Some(server_key) = file.get("server") else {
         return;
     };
-    if !names_only_other_machines(server, args) {
+    if !names_only_other_machines(server_key, args) {
         return;
     }
     // A server that created or restored its cluster (a *founder*) never joins. A server that has
@@ -43,30 +38,47 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     if !is_founder(&args.server_data_dir, &args.etc_dir)
         && (has_been_member(args) || means_to_join(args))
     {
-        args.join = urls(&server.value).into_iter().map(str::to_owned).collect();
+        args.join = urls(&server_key.value)
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
     }
 }
 
-/// Whether a new server is meant to join, given that its key `server` names another machine.
+/// Whether a new server whose key `server` names another machine is meant to join that machine.
+///
+/// ```text
+/// other settings                         without cluster-init   with cluster-init
+/// server-token is set                    creates a cluster      creates a cluster
+/// the token was chosen by the user       joins                  joins
+/// the token was issued by a cluster      joins                  creates a cluster
+/// token-file is missing                  joins                  creates a cluster
+/// token-file is its missing node-token   creates a cluster      creates a cluster
+/// no token is set                        creates a cluster      creates a cluster
+/// ```
 fn means_to_join(args: &ServerArgs) -> bool {
     // `server-token` sets the secret with which this server admits other machines, which suggests
     // that it is the first server.
     if args.server_token.is_some() {
         return false;
     }
-    match read_token(args) {
+    match read_join_token(args) {
         // As in k3s, a secret that the user chose wins over `cluster-init`. An issued token does
         // not: the file may date from Caravel 0.5.0, in which `cluster-init` won.
         Some(token) => !args.cluster_init || !is_issued_by_cluster(&token),
-        // A missing token file may be written later, so the server counts as joining. It fails to
+        // A missing token file may be written later, so the server is meant to join. It fails to
         // start until the file exists.
-        None => !args.cluster_init && args.join_token_file.is_some() && !token_file_is_own(args),
+        None => {
+            !args.cluster_init
+                && args.join_token_file.is_some()
+                && !token_file_is_own_node_token(args)
+        }
     }
 }
 
 /// Whether `token-file` is the `node-token` that this server writes itself. In that case,
 /// `token-file` is meant for a node that shares the configuration file.
-fn token_file_is_own(args: &ServerArgs) -> bool {
+fn token_file_is_own_node_token(args: &ServerArgs) -> bool {
     args.join_token_file == Some(args.etc_dir.join("node-token"))
 }
 
@@ -79,12 +91,11 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
     // file.
     let has_url = !args.join.is_empty() || file.get("server").is_some();
     let means_to_create = args.cluster_init || args.server_token.is_some();
-    // The token is a mistake only at a first start that neither joins nor asks for a new cluster.
     if has_url || has_started_before(args) || means_to_create {
         return Ok(());
     }
     anyhow::ensure!(
-        read_token(args).is_none_or(|token| !is_issued_by_cluster(&token)),
+        read_join_token(args).is_none_or(|token| !is_issued_by_cluster(&token)),
         "--token is a join token of an existing cluster, but --join is not set. To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\""
     );
     Ok(())
@@ -104,15 +115,15 @@ fn is_issued_by_cluster(token: &str) -> bool {
 }
 
 /// Returns the join token, from its flag or else from its file.
-fn read_token(args: &ServerArgs) -> Option<String> {
+fn read_join_token(args: &ServerArgs) -> Option<String> {
     let from_file = || std::fs::read_to_string(args.join_token_file.as_ref()?).ok();
     let text = args.join_token.clone().or_else(from_file)?;
     Some(text.trim().to_owned())
 }
 
 /// Whether the key `server` names only other machines, and the key `join` is not set.
-fn names_only_other_machines(server: &Setting, args: &ServerArgs) -> bool {
-    let mut listed = urls(&server.value);
+fn names_only_other_machines(server_key: &Setting, args: &ServerArgs) -> bool {
+    let mut listed = urls(&server_key.value);
     listed.retain(|url| !url.is_empty());
     args.join.is_empty()
         && !listed.is_empty()
@@ -153,21 +164,21 @@ pub fn warn(command: &Command, file: &Merged) {
 }
 
 fn warn_server(args: &ServerArgs, file: &Merged) {
-    if let Some(server) = ignored_server(args, file) {
+    if let Some(server_key) = ignored_server_key(args, file) {
         let message = format!(
             "{}: this server ignores \"server\", and has created a cluster of its own",
-            server.place
+            server_key.place
         );
         let remedy = "if that is intended, remove the key. Otherwise uninstall this server, and install it again with \"join\" and without \"cluster-init\"";
         Warning::notice(message, remedy).until_restart();
     }
-    let disables_proxy_in_vain =
+    let disables_proxy_without_effect =
         |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
     if args
         .cluster
         .own_settings()
         .as_ref()
-        .is_some_and(disables_proxy_in_vain)
+        .is_some_and(disables_proxy_without_effect)
     {
         let message = file
             .with_setting_locations("--disable-kube-proxy has no effect on the built-in network");
@@ -176,7 +187,7 @@ fn warn_server(args: &ServerArgs, file: &Merged) {
     for name in args
         .tls_san
         .iter()
-        .filter(|name| !name.is_empty() && !is_host(name))
+        .filter(|name| !name.is_empty() && !is_hostname_or_ip(name))
     {
         let message = file.with_setting_locations(&format!(
             "tls-san {name:?} is not a hostname or an IP address, so no client matches it"
@@ -187,35 +198,6 @@ fn warn_server(args: &ServerArgs, file: &Merged) {
         )
         .until_restart();
     }
-}
-
-/// Returns the key `server` if this server has a cluster of its own, or is about to create one, but
-/// was probably meant to join the machine in that key.
-pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
-    let is_suspect = if has_started_before(args) {
-        // Release 0.5.0 and earlier ignored the key and created a cluster, so only a server that
-        // first started on such a release is suspect. Otherwise the key was added later, as k3s
-        // playbooks do, which is harmless.
-        !args.cluster_init && is_from_early_release(&args.etc_dir)
-    } else {
-        // At the first start, the key is harmless only if it is clearly meant for a node that
-        // shares the file.
-        let is_for_local_node = args.cluster_init && token_file_is_own(args);
-        !is_for_local_node
-    };
-    let server = file.get("server")?;
-    (is_suspect && names_only_other_machines(server, args)).then_some(server)
-}
-
-/// Returns the `bind-address` of a daemon that runs a node. k3s would bind the kubelet API to that
-/// address too, but Caravel does not.
-pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<IpAddr> {
-    let address: IpAddr = match command {
-        Command::Up(args) => args.server.bind_address,
-        Command::Node(_) => file.get("bind-address")?.value.as_str()?.parse().ok()?,
-        _ => return None,
-    };
-    (!address.is_unspecified()).then_some(address)
 }
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
@@ -237,6 +219,35 @@ fn warn_node(node: &NodeSettings, file: &Merged) {
             file.with_setting_locations("--node-interface has no effect beside --node-ip");
         Warning::notice(message, "remove one of them").until_restart();
     }
+}
+
+/// Returns the key `server` if this server has a cluster of its own, or is about to create one, but
+/// was probably meant to join the machine in that key.
+pub(super) fn ignored_server_key<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
+    let may_be_mistake = if has_started_before(args) {
+        // Release 0.5.0 and earlier ignored the key and created a cluster, so a server that first
+        // started on such a release may have done so by mistake. On other servers, the key was
+        // added after the first start, as k3s playbooks do, which is harmless.
+        !args.cluster_init && is_from_early_release(&args.etc_dir)
+    } else {
+        // At the first start, the key is harmless only if it is clearly meant for a node that
+        // shares the file.
+        let is_for_local_node = args.cluster_init && token_file_is_own_node_token(args);
+        !is_for_local_node
+    };
+    let server_key = file.get("server")?;
+    (may_be_mistake && names_only_other_machines(server_key, args)).then_some(server_key)
+}
+
+/// Returns the `bind-address` of a daemon that runs a node. k3s would bind the kubelet API to that
+/// address too, but Caravel does not.
+pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<IpAddr> {
+    let address: IpAddr = match command {
+        Command::Up(args) => args.server.bind_address,
+        Command::Node(_) => file.get("bind-address")?.value.as_str()?.parse().ok()?,
+        _ => return None,
+    };
+    (!address.is_unspecified()).then_some(address)
 }
 
 fn server_args(command: &Command) -> Option<&ServerArgs> {
@@ -296,7 +307,7 @@ fn is_own_address(ip: IpAddr) -> bool {
     ip.is_loopback() || ip.is_unspecified() || addresses.any(|own| own == ip)
 }
 
-fn is_host(name: &str) -> bool {
+fn is_hostname_or_ip(name: &str) -> bool {
     name.parse::<IpAddr>().is_ok()
         || name
             .chars()

@@ -4,10 +4,10 @@
 use super::*;
 use clap::CommandFactory as _;
 
-/// Returns the command line after the file `text` is merged into `args`. `env` names the
+/// Returns the command line after the file `text` is merged into `args`. `set_variables` names the
 /// environment variables that are set. The file does not exist if `text` is empty or its path is
 /// `gone`.
-fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
+fn merged(args: &str, set_variables: &[&str], text: &str) -> Result<String, String> {
     let args = std::iter::once("caravel")
         .chain(args.split_whitespace())
         .map(OsString::from)
@@ -22,15 +22,15 @@ fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
     let all = merge(
         args,
         &crate::cli::Cli::command(),
-        &|name| env.contains(&name),
+        &|name| set_variables.contains(&name),
         &read,
     )
-    .map_err(|e| e.to_string())?;
+    .map_err(|error| error.to_string())?;
     Ok(all
         .args
         .iter()
         .skip(1)
-        .map(|a| a.to_string_lossy().into_owned())
+        .map(|arg| arg.to_string_lossy().into_owned())
         .collect::<Vec<_>>()
         .join(" "))
 }
@@ -139,12 +139,15 @@ fn errors_name_their_cause() {
     }
 }
 
+/// The `etc-dir` that `parsed` sets. It does not exist, so no server has been a member before.
+const ETC_DIR: &str = "/nonexistent";
+
 /// Parses `caravel DAEMON` with the configuration file `text`, which is named `c.yaml`.
 fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
     let args = ["caravel", daemon, "--config=c.yaml"]
         .map(OsString::from)
         .into();
-    let text = format!("{text}\netc-dir: /nonexistent");
+    let text = format!("{text}\netc-dir: {ETC_DIR}");
     let is_variable_set = |_: &str| false;
     let file = merge(args, &crate::cli::Cli::command(), &is_variable_set, &|_| {
         Ok(text.clone())
@@ -236,80 +239,106 @@ fn an_ordinary_word_in_an_error_is_not_mistaken_for_a_key() {
 
 #[derive(Debug, PartialEq)]
 enum Startup {
-    JoinsAsServer,
+    /// The daemon runs a server that joins an existing cluster.
+    Joins,
+    /// The daemon starts without `--join`. A server then creates a cluster, or keeps its own.
     DoesNotJoin,
-    FileRefused,
+    Refused,
 }
 
-/// In k3s, the keys `server` and `token` make a server join an existing cluster. With those keys, a
-/// new server must not silently create a cluster of its own.
-#[test]
-fn k3s_join_keys_create_no_second_cluster() {
-    let existing_data = tempfile::tempdir().unwrap();
-    std::fs::create_dir(existing_data.path().join("db")).unwrap();
-    std::fs::write(existing_data.path().join("db/guard"), "").unwrap();
-    let join_keys = "server: https://192.0.2.77:6443\ntoken: secret";
-    let has_own_cluster = format!(
-        "{join_keys}\nserver-data-dir: {}",
-        existing_data.path().display()
-    );
-    // This server was interrupted while it created its own cluster.
-    let interrupted = tempfile::tempdir().unwrap();
-    std::fs::create_dir(interrupted.path().join("db")).unwrap();
-    let interrupted = format!(
-        "{join_keys}\nserver-token: a:b\nserver-data-dir: {}",
-        interrupted.path().display()
-    );
-    // `node-token` in `etc-dir` is the token that this server itself writes, for a node on its
-    // machine.
-    let own_token_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
-    let token_file_not_yet_written =
-        "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
-    // The columns are the daemon, its file, and the expected outcome. `up` runs a server and a
-    // node. A token that begins with `K10` is from an existing cluster.
-    #[rustfmt::skip] // a table
-    let cases = [
-        ("server", join_keys, Startup::JoinsAsServer),
-        ("up", join_keys, Startup::JoinsAsServer),
-        ("up", "token: K10aa::server:b", Startup::FileRefused),
-        ("server", "server: https://127.0.0.1:7443\ntoken: t", Startup::JoinsAsServer),
-        ("node", join_keys, Startup::DoesNotJoin),
-        ("up", "token: secret", Startup::DoesNotJoin),
-        ("up", "server: ''\ntoken: secret", Startup::DoesNotJoin),
-        // This URL is the server's own address, unlike the one with port 7443.
-        ("server", "server: https://127.0.0.1:6443\ntoken: t", Startup::DoesNotJoin),
-        ("server", own_token_file, Startup::DoesNotJoin),
-        ("up", token_file_not_yet_written, Startup::JoinsAsServer),
-        // Despite `cluster-init`, a server joins if its token does not begin with `K10`, as in k3s.
-        // With a missing token or a `K10` token it creates a cluster, as release 0.5.0 did.
-        ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Startup::DoesNotJoin),
-        ("server", &format!("{join_keys}\ncluster-init: true"), Startup::JoinsAsServer),
-        ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Startup::DoesNotJoin),
-        ("server", &format!("{has_own_cluster}\ncluster-init: true"), Startup::DoesNotJoin),
-        ("server", &format!("{join_keys}\njoin: https://192.0.2.77:6443"), Startup::JoinsAsServer),
-        ("server", &has_own_cluster, Startup::DoesNotJoin),
-        ("server", &interrupted, Startup::DoesNotJoin),
-    ];
-    for (daemon, text, expected) in cases {
-        let empty_data_dir = if text.contains("data-dir") {
-            ""
-        } else {
-            "\nserver-data-dir: /nonexistent"
-        };
-        let (mut command, file) = parsed(daemon, &format!("{text}{empty_data_dir}"));
-        hazards::join_by_server_key(&mut command, &file);
-        let joins = match &command {
-            crate::cli::Command::Server(args) => !args.join.is_empty(),
-            crate::cli::Command::Up(args) => !args.server.join.is_empty(),
-            _ => false,
-        };
-        let outcome = match hazards::refuse_second_cluster(&command, &file) {
-            Err(_) => Startup::FileRefused,
-            Ok(()) if joins => Startup::JoinsAsServer,
-            Ok(()) => Startup::DoesNotJoin,
-        };
-        assert_eq!(outcome, expected, "{daemon}: {text}");
+/// Returns how `daemon` starts with the configuration file `text`. Its server has no data yet,
+/// unless `text` sets a data directory. The daemon `up` runs a server and a node.
+fn startup(daemon: &str, text: &str) -> Startup {
+    let empty_data_dir = if text.contains("data-dir") {
+        ""
+    } else {
+        "\nserver-data-dir: /nonexistent"
+    };
+    let (mut command, file) = parsed(daemon, &format!("{text}{empty_data_dir}"));
+    hazards::join_by_server_key(&mut command, &file);
+    let joins = match &command {
+        crate::cli::Command::Server(args) => !args.join.is_empty(),
+        crate::cli::Command::Up(args) => !args.server.join.is_empty(),
+        _ => false,
+    };
+    match hazards::refuse_second_cluster(&command, &file) {
+        Err(_) => Startup::Refused,
+        Ok(()) if joins => Startup::Joins,
+        Ok(()) => Startup::DoesNotJoin,
     }
+}
+
+/// In k3s, these keys make a server join an existing cluster.
+const K3S_JOIN_KEYS: &str = "server: https://192.0.2.77:6443\ntoken: secret";
+
+#[test]
+fn the_join_keys_of_k3s_make_a_new_server_join() {
+    assert_eq!(startup("server", K3S_JOIN_KEYS), Startup::Joins);
+    assert_eq!(startup("up", K3S_JOIN_KEYS), Startup::Joins);
+    let with_join = format!("{K3S_JOIN_KEYS}\njoin: https://192.0.2.77:6443");
+    assert_eq!(startup("server", &with_join), Startup::Joins);
+    // A node runs no server that could join.
+    assert_eq!(startup("node", K3S_JOIN_KEYS), Startup::DoesNotJoin);
+}
+
+#[test]
+fn without_a_url_a_chosen_secret_creates_a_cluster_and_an_issued_token_is_refused() {
+    assert_eq!(startup("up", "token: secret"), Startup::DoesNotJoin);
+    let empty_url = "server: ''\ntoken: secret";
+    assert_eq!(startup("up", empty_url), Startup::DoesNotJoin);
+    // A token that begins with `K10` was issued by an existing cluster.
+    assert_eq!(startup("up", "token: K10aa::server:b"), Startup::Refused);
+}
+
+#[test]
+fn a_server_does_not_join_its_own_address() {
+    let own_port = "server: https://127.0.0.1:6443\ntoken: t";
+    assert_eq!(startup("server", own_port), Startup::DoesNotJoin);
+    let other_port = "server: https://127.0.0.1:7443\ntoken: t";
+    assert_eq!(startup("server", other_port), Startup::Joins);
+}
+
+#[test]
+fn a_missing_token_file_means_to_join_unless_the_server_writes_it_itself() {
+    let missing_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
+    assert_eq!(startup("up", missing_file), Startup::Joins);
+    // The server writes `node-token`, for a node on its machine.
+    let own_file = format!("server: https://lb.test:6443\ntoken-file: {ETC_DIR}/node-token");
+    assert_eq!(startup("server", &own_file), Startup::DoesNotJoin);
+}
+
+#[test]
+fn cluster_init_creates_a_cluster_unless_the_token_is_a_chosen_secret() {
+    // k3s joins with this file, so Caravel does too.
+    let chosen_secret = format!("{K3S_JOIN_KEYS}\ncluster-init: true");
+    assert_eq!(startup("server", &chosen_secret), Startup::Joins);
+    // These two files may have been written for release 0.5.0, in which they created a cluster.
+    let issued_token = "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true";
+    assert_eq!(startup("server", issued_token), Startup::DoesNotJoin);
+    let missing_file =
+        "server: https://lb.test:6443\ntoken-file: /nonexistent/secret\ncluster-init: true";
+    assert_eq!(startup("up", missing_file), Startup::DoesNotJoin);
+}
+
+#[test]
+fn a_server_that_has_its_own_cluster_does_not_join() {
+    let data_dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(data_dir.path().join("db")).unwrap();
+    std::fs::write(data_dir.path().join("db/guard"), "").unwrap();
+    let path = data_dir.path().display();
+    let text = format!("{K3S_JOIN_KEYS}\nserver-data-dir: {path}");
+    assert_eq!(startup("server", &text), Startup::DoesNotJoin);
+    let with_cluster_init = format!("{text}\ncluster-init: true");
+    assert_eq!(startup("server", &with_cluster_init), Startup::DoesNotJoin);
+}
+
+#[test]
+fn a_server_that_was_interrupted_while_it_created_a_cluster_does_not_join() {
+    let data_dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(data_dir.path().join("db")).unwrap();
+    let path = data_dir.path().display();
+    let text = format!("{K3S_JOIN_KEYS}\nserver-token: a:b\nserver-data-dir: {path}");
+    assert_eq!(startup("server", &text), Startup::DoesNotJoin);
 }
 
 #[test]
@@ -352,7 +381,7 @@ fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start()
             std::fs::create_dir(etc.path().join("peer")).unwrap();
             std::fs::write(etc.path().join("peer/server.json"), enrollment).unwrap();
         }
-        let found = hazards::ignored_server(&args, &file);
+        let found = hazards::ignored_server_key(&args, &file);
         assert_eq!(found.is_some(), is_reported, "{enrollment:?} {extra_line}");
     }
 }

@@ -23,8 +23,8 @@ use std::net::IpAddr;
 /// The unparsed values of the cluster-wide flags that were set explicitly. A parsed value would not
 /// show whether the user set it or it is the default.
 ///
-/// This type must be the first field of any struct that contains it, because clap removes each
-/// value from the matches as it fills a field.
+/// This type must be the first field of any struct that contains it. It reads the values from
+/// clap's `ArgMatches`, and clap removes each value from there as it fills a field.
 #[derive(Clone, Debug)]
 pub struct ClusterArgs {
     pub given: Values,
@@ -70,7 +70,7 @@ impl FromArgMatches for ClusterArgs {
 
 impl Args for ClusterArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        command.args(DECLARATIONS.iter().map(flag))
+        command.args(DECLARATIONS.iter().map(declared_flag))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -85,8 +85,8 @@ pub struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    /// Returns the node's explicit values, completed with the values in `inherited`. `inherited`
-    /// holds the servers' values, as `NAME=VALUE` pairs separated by spaces.
+    /// Returns the node's settings: its explicit values, and the servers' values for the rest.
+    /// `inherited` holds the servers' values, as in `pod-network=cni disable-kube-proxy=true`.
     pub fn resolve(&self, inherited: &str) -> Result<ClusterSettings, InvalidValue> {
         let pairs = inherited.split(' ').filter_map(|pair| pair.split_once('='));
         let mut values: Values = pairs
@@ -120,15 +120,15 @@ impl FromArgMatches for NetworkArgs {
 impl Args for NetworkArgs {
     /// Adds the flags that `command` lacks. `caravel up` already has them among its server's flags.
     fn augment_args(command: clap::Command) -> clap::Command {
-        let is_new = |name: &str| {
+        let is_missing = |name: &str| {
             command
                 .get_arguments()
                 .all(|arg| arg.get_long() != Some(name))
         };
-        let new = DECLARATIONS
+        let missing = DECLARATIONS
             .iter()
-            .filter(|declaration| declaration.kind == Kind::Node && is_new(declaration.name));
-        let flags = Vec::from_iter(new.map(flag));
+            .filter(|declaration| declaration.kind == Kind::Node && is_missing(declaration.name));
+        let flags = Vec::from_iter(missing.map(declared_flag));
         command.args(flags)
     }
 
@@ -143,7 +143,7 @@ fn is_for_nodes(name: &str) -> bool {
         .any(|declaration| declaration.name == name && declaration.kind == Kind::Node)
 }
 
-fn flag(declaration: &Declaration) -> Arg {
+fn declared_flag(declaration: &Declaration) -> Arg {
     let scope = match declaration.kind {
         Kind::Node => "Cluster-wide, unless a node sets its own",
         _ => "Cluster-wide",
@@ -169,10 +169,13 @@ fn flag(declaration: &Declaration) -> Arg {
     }
 }
 
-/// Keeps a setting that the configuration file turns off from being inherited. For example,
-/// `disable-kube-proxy: false` must win over the cluster's `true`. The values `false`, `[]` and
-/// `null` produce no flag for clap, so this records the setting's default as an explicit value.
-pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[Setting]) {
+/// Adds the cluster-wide settings of the configuration file to `given`, so that they are not
+/// inherited. For example, `disable-kube-proxy: false` must win over the cluster's `true`.
+///
+/// A key that produced a flag is in `given` already, and keeps its value. Only values such as
+/// `false` and `[]` are missing, because they produce no flag. They are added with the setting's
+/// default.
+pub fn mark_file_settings_as_given(command: &mut Command, file_settings: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
         Command::Node(args) => (None, Some(&mut args.settings.cni.network)),
@@ -184,14 +187,13 @@ pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[S
     };
     let mut defaults = Values::new();
     for Setting { key, value, .. } in file_settings {
-        // A `null` turns a setting off only if its default is empty. Otherwise it is inherited.
+        // A key that is `null` is left out, and so is inherited, unless its default is empty.
         if let Some(default) = default_of(key)
             && (default.is_empty() || !value.is_null())
         {
             defaults.insert(key.clone(), default);
         }
     }
-    // A key that did produce a flag is already in `given`, and keeps its value.
     let add_missing = |given: &mut Values, defaults: Values| {
         for (name, default) in defaults {
             given.entry(name).or_insert(default);

@@ -168,7 +168,7 @@ fn requested_config(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Map
     if let Some(position) = words.iter().position(|word| word == "install") {
         words.remove(position);
     }
-    let mut given = settings::of_flags(role.command(), &words)?;
+    let mut given = settings::from_flags(role.command(), &words)?;
     let lookup = |name: &str| std::env::var(name).ok();
     let config = match given.get("config").and_then(|path| path.as_str()) {
         Some(path) => Some(path.to_owned()),
@@ -223,11 +223,11 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     //   kept_text   mtu: 1400               without the join settings that the flags replace
     //   new_text    mtu: 1400, token: new   with the flags appended
     let old_text = read_config(config)?;
-    let kept_text = settings::without_earlier_join(&old_text, given);
+    let kept_text = settings::without_stale_join_keys(&old_text, given);
     let new_text = settings::append_settings(&kept_text, given, config)?;
     // The daemon's parsed command, with the new settings.
     let daemon = settings::parse_for_start(command, &new_text, config)?;
-    existing::check_cluster(&daemon, &settings::new_in(&old_text, given)).await?;
+    existing::check_cluster(&daemon, &settings::added_or_changed(&old_text, given)).await?;
     if machine.has_systemd {
         existing::check_role(role)?;
     }

@@ -67,7 +67,7 @@ struct InstallPaths {
 
 impl InstallPaths {
     fn read(config: &Path) -> anyhow::Result<Self> {
-        let words = crate::config_file::up_with(&KEYS, config, &Cli::command())?;
+        let words = crate::config_file::up_command_line(&KEYS, config, &Cli::command())?;
         let Command::Up(args) = Cli::try_parse_from(words)?.command else {
             anyhow::bail!("cannot parse the settings of `caravel up`");
         };

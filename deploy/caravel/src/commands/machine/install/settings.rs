@@ -1,8 +1,8 @@
 //! Converts the flags of `caravel install` to lines of the configuration file, and parses the
 //! resulting file as the daemon would. `install` calls these functions in order:
 //!
-//! 1. `of_flags` turns flags into settings, such as `--max-pods=5` into `max-pods: 5`.
-//! 2. `without_earlier_join` removes from the file's text old values of keys such as `token`.
+//! 1. `from_flags` turns flags into settings, such as `--max-pods=5` into `max-pods: 5`.
+//! 2. `without_stale_join_keys` removes the lines that those settings replace, such as `token`.
 //! 3. `append_settings` adds the new settings to the text, and keeps the user's comments.
 //! 4. `parse_for_start` parses the result.
 
@@ -18,8 +18,9 @@ use std::path::Path;
 
 pub type Mapping = Map<String, Value>;
 
-/// The settings that a second `install` may replace, because they may have made the first join
-/// fail. Each is paired with its alternative key, which is removed with it, or else with itself.
+/// The keys that a second `install` may replace, because a wrong value may have made the first join
+/// fail. In each pair, giving the first key removes the old values of both keys. For example, a new
+/// `token` also removes `token-file`. A key that has no such alternative is written twice.
 const JOIN_KEYS: [(&str, &str); 8] = [
     ("server", "server"),
     ("join", "join"),
@@ -53,7 +54,7 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
 
 /// Collects the settings from the command line `words` of `caravel <command>`. Settings from
 /// environment variables are included, because the systemd unit will not inherit the environment.
-pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
+pub fn from_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let mut words = words.to_vec();
     // clap would refuse the flags of k3s, so they are taken out here and added back at the end.
@@ -62,13 +63,13 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
         let hinted = config_file::hint::for_flag(&cli, command, &error);
         anyhow::anyhow!(hinted.unwrap_or_else(|| config_file::one_line(&error)))
     })?;
-    let (_, given) = matches.subcommand().context("the subcommand is missing")?;
+    let (_, daemon_matches) = matches.subcommand().context("the subcommand is missing")?;
     let daemon = cli.find_subcommand(command).context("unknown subcommand")?;
     let mut settings = Mapping::new();
     for arg in daemon.get_arguments().chain(cli.get_arguments()) {
         let id = arg.get_id().as_str();
         // Skip the flags that are unset, or have only their default value.
-        let is_from_environment = match given.value_source(id) {
+        let is_from_environment = match daemon_matches.value_source(id) {
             Some(ValueSource::CommandLine) => false,
             Some(ValueSource::EnvVariable) => true,
             _ => continue,
@@ -80,13 +81,13 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
         if is_from_environment && arg.is_global_set() && long != "config" {
             continue;
         }
-        let values = given.get_raw(id).into_iter().flatten();
+        let values = daemon_matches.get_raw(id).into_iter().flatten();
         let mut values = values
             .map(|value| value_to_save(arg, value.to_str().context("it is not valid UTF-8")?))
             .collect::<anyhow::Result<Vec<Value>>>()
             .with_context(|| format!("--{long}"))?;
         let value = match arg.get_action() {
-            ArgAction::SetTrue => Value::Bool(given.get_flag(id)),
+            ArgAction::SetTrue => Value::Bool(daemon_matches.get_flag(id)),
             ArgAction::Append => Value::Array(values),
             _ if values.len() > 1 => Value::Array(values),
             _ => values.pop().unwrap_or_default(),
@@ -112,7 +113,7 @@ fn value_to_save(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     } else if arg.get_value_hint() == ValueHint::AnyPath {
         ("", text)
     } else {
-        return Ok(scalar(text));
+        return Ok(number_or_string(text));
     };
     if path.starts_with('/') {
         return Ok(text.into());
@@ -129,28 +130,34 @@ fn value_to_save(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     Ok(format!("{prefix}{}", absolute.display()).into())
 }
 
-/// Removes from `before`, the configuration file's text, the join settings for which `settings` has
-/// a different value.
-pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
-    let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
-        return before.to_owned();
+/// Converts `text` to a number if that prints as the same text, and to a string otherwise.
+fn number_or_string(text: &str) -> Value {
+    match text.parse::<i64>() {
+        Ok(number) if number.to_string() == text => Value::from(number),
+        _ => Value::from(text),
+    }
+}
+
+/// Returns the configuration file's text without the [`JOIN_KEYS`] that the new `settings` replace.
+pub fn without_stale_join_keys(old_text: &str, settings: &Mapping) -> String {
+    let Ok(mut file_settings) = caravel_yaml::from_str::<Mapping>(old_text) else {
+        return old_text.to_owned();
     };
-    // For example, a new `token` makes both the old `token` and the old `token-file` stale.
-    let given = JOIN_KEYS
+    let given_pairs = JOIN_KEYS
         .iter()
         .filter(|(key, _)| settings.contains_key(*key));
-    let stale: Vec<&str> = given
-        .flat_map(|(key, other)| [*key, *other])
-        .filter(|key| expected.get(*key) != settings.get(*key))
+    let stale_keys: Vec<&str> = given_pairs
+        .flat_map(|(key, alternative)| [*key, *alternative])
+        .filter(|key| file_settings.get(*key) != settings.get(*key))
         .collect();
-    expected.retain(|key, _| !stale.contains(&key.as_str()));
-    // Edit the text instead of printing `expected`, so that comments and formatting are kept.
-    let text = without_keys(before, &stale);
-    // If removing lines did not give the expected mapping, the text is left unchanged. The function
-    // `append_settings` then reports the conflict.
-    match caravel_yaml::from_str(&text) == Ok(expected) {
-        true => text,
-        false => before.to_owned(),
+    file_settings.retain(|key, _| !stale_keys.contains(&key.as_str()));
+    // Edit the text instead of printing the mapping, so that comments and formatting are kept.
+    let new_text = without_keys(old_text, &stale_keys);
+    // Use the edited text only if it parses to the same mapping. Otherwise the old keys stay, and
+    // `append_settings` reports the conflict.
+    match caravel_yaml::from_str(&new_text) == Ok(file_settings) {
+        true => new_text,
+        false => old_text.to_owned(),
     }
 }
 
@@ -175,58 +182,13 @@ fn without_keys(yaml: &str, keys: &[&str]) -> String {
     kept
 }
 
-/// Returns the `settings` that the file's text `before` lacks, or sets to a different value.
-pub fn new_in(before: &str, settings: &Mapping) -> Mapping {
-    let existing = caravel_yaml::from_str::<Mapping>(before).unwrap_or_default();
-    let mut new = settings.clone();
-    new.retain(|key, value| existing.get(key) != Some(&*value));
-    new
-}
-
-/// Returns `settings` without those that a daemon's `error` names as "KEY is set in FILE". For
-/// example, this error removes `cluster-cidr`:
-///
-/// ```text
-/// the cluster has another cluster-cidr (cluster-cidr is set in c.yaml:1)
-/// ```
-pub fn without_refused(settings: &Mapping, error: &str) -> Mapping {
-    let mut kept = settings.clone();
-    kept.retain(|key, _| {
-        let place = format!("{key}{}", config_file::IS_SET_IN);
-        !error
-            .split(['(', ','])
-            .any(|part| part.trim_start().starts_with(&place))
-    });
-    kept
-}
-
-/// Whether this daemon has been part of a cluster on this machine.
-pub fn has_joined(daemon: &Command) -> bool {
-    let node = |dir: &Path| joining::identity_file(dir).exists();
-    let server = |args: &crate::cli::ServerArgs| args.etc_dir.join("peer/server.json").exists();
-    match daemon {
-        Command::Node(args) => node(&args.settings.node_data_dir),
-        Command::Server(args) => server(args),
-        Command::Up(args) => server(&args.server) || node(&args.node.node_data_dir),
-        _ => true,
-    }
-}
-
-/// Converts `text` to a number if that prints as the same text, and to a string otherwise.
-fn scalar(text: &str) -> Value {
-    match text.parse::<i64>() {
-        Ok(number) if number.to_string() == text => Value::from(number),
-        _ => Value::from(text),
-    }
-}
-
 /// Appends `settings` to the file's existing text. Fails if the file sets a different value for one
 /// of them.
-pub fn append_settings(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
+pub fn append_settings(old_text: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
-    let existing_settings: Option<Mapping> =
-        caravel_yaml::from_str(before).with_context(|| format!("{name} is not a YAML mapping"))?;
-    let mut text = before.to_owned();
+    let existing_settings: Option<Mapping> = caravel_yaml::from_str(old_text)
+        .with_context(|| format!("{name} is not a YAML mapping"))?;
+    let mut text = old_text.to_owned();
     for (key, value) in settings {
         match existing_settings
             .as_ref()
@@ -280,12 +242,52 @@ fn parse(
         anyhow::anyhow!("{}: {}", path.display(), file.describe_usage_error(&error))
     })?;
     let mut daemon = Cli::from_arg_matches(&matches)?.command;
-    // A line such as `disable-kube-proxy: false` produces no flag, so clap has not seen it. Mark
-    // such settings as given, or the daemon would inherit the cluster's value instead.
-    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut daemon, &file.settings);
+    // A line such as `disable-kube-proxy: false` produces no flag, but must still win over the
+    // cluster's value.
+    crate::cli::daemon::cluster_wide::mark_file_settings_as_given(&mut daemon, &file.settings);
     // As in k3s, a server may join with the key `server` instead of `join`.
     config_file::hazards::join_by_server_key(&mut daemon, &file);
     Ok((daemon, file))
+}
+
+/// Returns the `settings` that the file's text lacks, or sets to a different value.
+pub fn added_or_changed(old_text: &str, settings: &Mapping) -> Mapping {
+    let existing = caravel_yaml::from_str::<Mapping>(old_text).unwrap_or_default();
+    let mut new = settings.clone();
+    new.retain(|key, value| existing.get(key) != Some(&*value));
+    new
+}
+
+/// Returns `settings` without those that a daemon's `error` names as "KEY is set in FILE". For
+/// example, this error removes `cluster-cidr`:
+///
+/// ```text
+/// the cluster has another cluster-cidr (cluster-cidr is set in c.yaml:1)
+/// ```
+pub fn without_refused(settings: &Mapping, error: &str) -> Mapping {
+    let mut kept = settings.clone();
+    kept.retain(|key, _| {
+        let phrase = format!("{key}{}", config_file::IS_SET_IN);
+        !error
+            .split(['(', ','])
+            .any(|part| part.trim_start().starts_with(&phrase))
+    });
+    kept
+}
+
+/// Whether this daemon has been part of a cluster on this machine.
+pub fn has_joined(daemon: &Command) -> bool {
+    let has_node_joined = |dir: &Path| joining::identity_file(dir).exists();
+    let has_server_joined =
+        |args: &crate::cli::ServerArgs| args.etc_dir.join("peer/server.json").exists();
+    match daemon {
+        Command::Node(args) => has_node_joined(&args.settings.node_data_dir),
+        Command::Server(args) => has_server_joined(args),
+        Command::Up(args) => {
+            has_server_joined(&args.server) || has_node_joined(&args.node.node_data_dir)
+        }
+        _ => true,
+    }
 }
 
 #[cfg(test)]
@@ -299,7 +301,7 @@ mod tests {
                 .chain(flags)
                 .map(OsString::from),
         );
-        let settings = of_flags("server", &words).map_err(|error| error.to_string())?;
+        let settings = from_flags("server", &words).map_err(|error| error.to_string())?;
         append_settings(before, &settings, Path::new("c.yaml"))
             .map_err(|error| format!("{error:#}"))
     }
@@ -359,7 +361,7 @@ mod tests {
             ("--node-name=a", json!("a")),
             ("--log=debug", json!("debug")),
         ] {
-            let settings = of_flags("up", &["caravel", "up", flag].map(OsString::from)).unwrap();
+            let settings = from_flags("up", &["caravel", "up", flag].map(OsString::from)).unwrap();
             assert_eq!(settings[&flag[2..flag.find('=').unwrap()]], expected);
         }
     }
@@ -371,7 +373,7 @@ mod tests {
             ("caravel server --node-label=a=b", "of `node` and `up`"),
         ] {
             let words = Vec::from_iter(line.split(' ').map(OsString::from));
-            let error = of_flags(role(&words).unwrap(), &words).unwrap_err();
+            let error = from_flags(role(&words).unwrap(), &words).unwrap_err();
             assert!(error.to_string().contains(hint), "{line}: {error}");
         }
         assert_eq!(role(&["caravel", "lab", "up"].map(OsString::from)), None);
@@ -383,7 +385,7 @@ mod tests {
             "caravel up -s https://a --kubelet-arg a=1 --kubelet-arg=b=2 --secrets-encryption";
         let words = Vec::from_iter(line.split(' ').map(OsString::from));
         let expected = json!({"join": ["https://a"], "kubelet-arg": ["a=1", "b=2"], "secrets-encryption": "true"});
-        assert_eq!(Value::Object(of_flags("up", &words).unwrap()), expected);
+        assert_eq!(Value::Object(from_flags("up", &words).unwrap()), expected);
     }
 
     #[test]
@@ -411,7 +413,7 @@ mod tests {
             ("{token: old}", "{token: old}"),
         ] {
             assert_eq!(
-                without_earlier_join(before, given.as_object().unwrap()),
+                without_stale_join_keys(before, given.as_object().unwrap()),
                 kept
             );
         }

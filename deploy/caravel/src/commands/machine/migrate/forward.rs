@@ -1,12 +1,27 @@
-//! `caravel migrate`: performs the steps of the migration from k3s or kubeadm that this machine has
-//! not completed yet. The [`Journal`] is a file that records the completed steps.
+//! `caravel migrate`: moves this machine from k3s or kubeadm (the *old* cluster) to Caravel, step
+//! by step. The [`Journal`] is a file that records the completed steps, so that an interrupted run
+//! can continue.
 //!
-//! The *first server* is the server on which the user began. It exports the old cluster's objects,
-//! and writes them to Caravel's datastore. The other machines wait for it, and then join it.
-//! [`perform`] shows the order of the steps.
+//! The user runs the command on every machine, and begins on the *first server*. After `Confirm`
+//! and `ImportImages`, the steps run from top to bottom:
 //!
-//! While the old cluster runs, the servers announce their progress to each other in the annotations
-//! of an admission policy. Deleting that policy cancels the migration.
+//! ```text
+//! first server      other servers   nodes
+//! AwaitServers      AwaitExport     AwaitCaravel
+//! Export              (waits)         (waits)
+//! Release           Release
+//! StopOld           StopOld
+//! MoveVolumes       MoveVolumes
+//! AwaitOldServers   AwaitCaravel
+//! StartCaravel        (waits)
+//!                   StartCaravel    StopOld, MoveVolumes, StartCaravel
+//! ```
+//!
+//! `Export` *freezes* the old cluster, so that it denies all writes, and copies its objects to
+//! Caravel's datastore. In `Release`, each server acknowledges that the export is complete.
+//!
+//! The module [`freeze`] manages the admission policy that denies the writes. The servers also
+//! announce their progress in that policy's annotations. Deleting the policy cancels the migration.
 
 use super::survey::{self, Import, Survey};
 use super::{
@@ -42,7 +57,7 @@ const IMAGE_ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
 const OLD_API_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an old server keeps running once all servers have acknowledged the export. The others
 /// need that time to read the last announcement, before the old cluster loses its quorum.
-const LINGER: Duration = Duration::from_secs(1);
+const DELAY_BEFORE_STOP: Duration = Duration::from_secs(1);
 const CANCELLED: &str =
     "the migration was cancelled on another server: run `caravel migrate revert` here too";
 
@@ -88,7 +103,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
 }
 
 /// Returns the journal of an interrupted migration, or of a new one. Returns `None` if the
-/// preflight checks (`survey`) have found and printed a blocker.
+/// *survey*, which runs the preflight checks, has found and printed a blocker.
 async fn resume_or_begin(args: &MigrateArgs, config: &Path) -> Result<Option<Journal>> {
     if let Some(saved) = Journal::load()? {
         let journal = Box::pin(resume(saved, args, config)).await?;
@@ -113,16 +128,6 @@ async fn resume_or_begin(args: &MigrateArgs, config: &Path) -> Result<Option<Jou
     }
     let journal = Box::pin(begin(survey)).await?;
     Ok(Some(journal))
-}
-
-fn confirm_restart() -> Result<bool> {
-    print!("Every pod will be restarted. ");
-    let loses_data = false;
-    confirmed(loses_data)
-}
-
-fn old_api(journal: &Journal) -> Result<Api> {
-    Api::open(&journal.installation.admin_kubeconfig)
 }
 
 /// Checks that an interrupted migration can continue. A new `--server` and `--token` replace the
@@ -170,6 +175,7 @@ async fn begin(survey: Survey) -> Result<Journal> {
     let Some(authority) = survey.authority else {
         return Ok(journal);
     };
+    // This creates the admission policy, and fails if another server has begun a migration.
     freeze::claim(&old_api(&journal)?, &journal.node).await?;
     let mut founding = Founding {
         authority: authority.to_pem(),
@@ -214,130 +220,28 @@ fn storage_dir_flag(journal: &Journal) -> String {
     }
 }
 
-/// Performs one step. Every machine begins with `Confirm` and `ImportImages`. The other steps run
-/// from top to bottom, and the `Await` steps and `Release` keep the machines in this order:
-///
-/// ```text
-/// first server      other servers     nodes
-/// AwaitServers      AwaitExport       AwaitCaravel
-/// Export              (waits)           (waits)
-/// Release           Release
-/// StopOld           StopOld
-/// MoveVolumes       MoveVolumes
-/// AwaitOldServers   AwaitCaravel
-/// StartCaravel        (waits)
-///                   StartCaravel      StopOld, MoveVolumes, StartCaravel
-/// ```
+fn confirm_restart() -> Result<bool> {
+    print!("Every pod will be restarted. ");
+    let loses_data = false;
+    confirmed(loses_data)
+}
+
 async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()> {
     match step {
         // `run` has already prompted the user.
         Step::Confirm => Ok(()),
         Step::ImportImages => Box::pin(import_images(journal, config)).await,
-        Step::AwaitServers | Step::AwaitExport => Box::pin(await_servers(step, journal)).await,
+        Step::AwaitServers | Step::AwaitExport => {
+            Box::pin(announce_ready_and_wait(step, journal)).await
+        }
         Step::Export => export_or_unfreeze(journal, config).await,
-        Step::Release => Box::pin(release(journal)).await,
+        Step::Release => Box::pin(acknowledge_export(journal)).await,
         Step::AwaitCaravel => await_caravel(journal).await,
         Step::StopOld => stop_old_installation(journal).await,
         Step::MoveVolumes => move_volumes(journal),
         Step::AwaitOldServers => await_old_servers(journal).await,
         Step::StartCaravel => start_caravel(journal, config).await,
     }
-}
-
-/// The result of one poll for `poll_while_pending`: the message to show while it waits, or `None`
-/// to end the wait.
-fn pending_unless(is_done: bool, message: &str) -> Option<String> {
-    if is_done {
-        None
-    } else {
-        Some(message.to_owned())
-    }
-}
-
-async fn export_or_unfreeze(journal: &mut Journal, config: &Path) -> Result<()> {
-    let api = old_api(journal)?;
-    let result = Box::pin(export_and_import(&api, journal, config)).await;
-    if result.is_err() {
-        // Nothing has been stopped yet, so the old cluster can continue once it accepts writes
-        // again.
-        freeze::unfreeze(&api)
-            .await
-            .context("unfreeze the old cluster after a failed export")?;
-    }
-    result
-}
-
-/// Waits until the first server runs Caravel.
-///
-/// The first server does not start Caravel until all old servers have stopped. So a server that
-/// waits here reports its own stop through a [`Witness`], a small listener on the old API's port.
-/// On a machine that is only a node, the witness listens on no port.
-async fn await_caravel(journal: &Journal) -> Result<()> {
-    let waiting = Box::pin(poll_while_pending(async || {
-        let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
-        Ok(pending_unless(
-            is_up,
-            &format!("waiting for {}", journal.url),
-        ))
-    }));
-    let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
-    witness.during(waiting).await
-}
-
-async fn stop_old_installation(journal: &Journal) -> Result<()> {
-    service::disable(&journal.installation).await?;
-    let failures = Box::pin(containers::stop_all(&journal.installation)).await?;
-    print_lines(
-        failures
-            .iter()
-            .map(|failure| format!("      warning: {failure}")),
-    );
-    // Pods keep their UIDs, so Caravel would otherwise find the old kubelet's files for them.
-    volumes::set_pods_aside()?;
-    Box::pin(network::remove(&journal.installation)).await
-}
-
-fn move_volumes(journal: &mut Journal) -> Result<()> {
-    let Some(storage) = journal.installation.storage.clone() else {
-        return Ok(());
-    };
-    // Record the names before any volume moves, for a repeated run and for a revert.
-    if journal.volumes.is_empty() {
-        journal.volumes = volumes::names(&storage);
-        journal.save()?;
-    }
-    volumes::rename_all(&journal.volumes, &storage, Path::new(CARAVEL_STORAGE))
-}
-
-/// Waits until a [`Witness`] on each old server, including this one, reports that the old
-/// installation there has stopped.
-async fn await_old_servers(journal: &Journal) -> Result<()> {
-    let urls = &journal.cluster.api_urls;
-    let waiting = Box::pin(poll_while_pending(async || {
-        let proofs = proof::collect(urls, &journal.old_ca).await;
-        let mut running = Vec::from_iter(urls.iter().map(String::as_str));
-        running.retain(|url| proofs.get(*url) != Some(&Proof::OldStopped));
-        Ok(waiting_for(&running))
-    }));
-    let witness = Witness::of_old_stop(urls).await;
-    witness.during(waiting).await
-}
-
-async fn start_caravel(journal: &Journal, config: &Path) -> Result<()> {
-    write_config(config, &config_text::of(journal, config)?)?;
-    let mut install = caravel_command(config)?;
-    install
-        .args(["install", survey::daemon_name(journal)])
-        .envs(&journal.environment);
-    ensure!(install.status().await?.success(), "Caravel did not start");
-    Ok(())
-}
-
-/// A command that runs this binary with the configuration file `config`.
-fn caravel_command(config: &Path) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("find this binary's path")?);
-    command.arg("--config").arg(config).kill_on_drop(true);
-    Ok(command)
 }
 
 /// Copies containerd's images to Caravel's image store. A failed import is only a warning, because
@@ -382,7 +286,7 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
 
 /// Announces that this server is `Ready` for the export. The first server then waits until all
 /// servers are `Ready`. The other servers wait until the first server has exported the objects.
-async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
+async fn announce_ready_and_wait(step: Step, journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     poll_while_pending(
         async || match freeze::announce(&api, &journal.node, Phase::Ready).await {
@@ -390,8 +294,8 @@ async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
                 Ok(waiting_for(&phases.behind(servers, Phase::Ready)))
             }
             Ok(phases) => {
-                // The first server announces `Released` after its export, so the export is complete
-                // once any server has announced it. `behind` lists the servers that have not.
+                // `Released` acknowledges the export, so the export is complete once any server has
+                // announced it. `behind` lists the servers that have not.
                 let is_exported = phases.behind(servers, Phase::Released).len() < servers.len();
                 Ok(pending_unless(is_exported, "waiting for the first server"))
             }
@@ -403,10 +307,22 @@ async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     .await
 }
 
-/// *Freezes* the old cluster, by making the admission policy deny all writes. It then exports the
-/// objects, checks them once more, and writes them to Caravel's datastore, together with the new CA
-/// and the join tokens.
-async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> Result<()> {
+async fn export_or_unfreeze(journal: &mut Journal, config: &Path) -> Result<()> {
+    let api = old_api(journal)?;
+    let result = Box::pin(export_to_datastore(&api, journal, config)).await;
+    if result.is_err() {
+        // Nothing has been stopped yet, so the old cluster can continue once it accepts writes
+        // again.
+        freeze::unfreeze(&api)
+            .await
+            .context("unfreeze the old cluster after a failed export")?;
+    }
+    result
+}
+
+/// Freezes the old cluster, exports its objects, checks them once more, and writes them to
+/// Caravel's datastore, together with the new CA and the join tokens.
+async fn export_to_datastore(api: &Api, journal: &mut Journal, config: &Path) -> Result<()> {
     let mut founding = journal
         .founding
         .clone()
@@ -419,7 +335,9 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     credentials::add_secret_tokens(&mut founding.authority, &exported);
     let revision = exported.revision();
     let mut report = Report::default();
+    // Select the objects to keep (`selection`), and convert them to the datastore's `records`.
     let mut import = Import::of(exported, &journal.installation, &mut report);
+    // Repeat the preflight checks, because the objects may have changed before the freeze.
     findings::of_objects(
         &import.selection,
         &journal.installation,
@@ -457,7 +375,7 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
 /// Announces `Released`, which means that this server knows that the export is complete, and waits
 /// until all servers have done so. If a server stopped any earlier, the old cluster could lose its
 /// quorum before the other servers have learned of the export.
-async fn release(journal: &Journal) -> Result<()> {
+async fn acknowledge_export(journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     let mut last_response = Instant::now();
     poll_while_pending(async || {
@@ -480,7 +398,94 @@ async fn release(journal: &Journal) -> Result<()> {
     })
     .await?;
     if servers.len() > 1 {
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(DELAY_BEFORE_STOP).await;
     }
     Ok(())
+}
+
+async fn stop_old_installation(journal: &Journal) -> Result<()> {
+    service::disable(&journal.installation).await?;
+    let failures = Box::pin(containers::stop_all(&journal.installation)).await?;
+    print_lines(
+        failures
+            .iter()
+            .map(|failure| format!("      warning: {failure}")),
+    );
+    // Pods keep their UIDs, so Caravel would otherwise find the old kubelet's files for them.
+    volumes::set_pods_aside()?;
+    Box::pin(network::remove(&journal.installation)).await
+}
+
+fn move_volumes(journal: &mut Journal) -> Result<()> {
+    let Some(storage) = journal.installation.storage.clone() else {
+        return Ok(());
+    };
+    // Record the names before any volume moves, for a repeated run and for a revert.
+    if journal.volumes.is_empty() {
+        journal.volumes = volumes::names(&storage);
+        journal.save()?;
+    }
+    volumes::rename_all(&journal.volumes, &storage, Path::new(CARAVEL_STORAGE))
+}
+
+/// Waits until the first server runs Caravel.
+///
+/// The first server does not start Caravel until all old servers have stopped. So a server that
+/// waits here reports its own stop through a [`Witness`], a small listener on the old API's port.
+/// On a machine that is only a node, the witness listens on no port.
+async fn await_caravel(journal: &Journal) -> Result<()> {
+    let waiting = Box::pin(poll_while_pending(async || {
+        let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
+        Ok(pending_unless(
+            is_up,
+            &format!("waiting for {}", journal.url),
+        ))
+    }));
+    let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
+    witness.during(waiting).await
+}
+
+/// Waits until a [`Witness`] on each old server, including this one, reports that the old
+/// installation there has stopped.
+async fn await_old_servers(journal: &Journal) -> Result<()> {
+    let urls = &journal.cluster.api_urls;
+    let waiting = Box::pin(poll_while_pending(async || {
+        let proofs = proof::collect(urls, &journal.old_ca).await;
+        let mut running = Vec::from_iter(urls.iter().map(String::as_str));
+        running.retain(|url| proofs.get(*url) != Some(&Proof::OldStopped));
+        Ok(waiting_for(&running))
+    }));
+    let witness = Witness::of_old_stop(urls).await;
+    witness.during(waiting).await
+}
+
+async fn start_caravel(journal: &Journal, config: &Path) -> Result<()> {
+    write_config(config, &config_text::of(journal, config)?)?;
+    let mut install = caravel_command(config)?;
+    install
+        .args(["install", survey::daemon_name(journal)])
+        .envs(&journal.environment);
+    ensure!(install.status().await?.success(), "Caravel did not start");
+    Ok(())
+}
+
+fn old_api(journal: &Journal) -> Result<Api> {
+    Api::open(&journal.installation.admin_kubeconfig)
+}
+
+/// The result of one poll for `poll_while_pending`: the message to show while it waits, or `None`
+/// to end the wait.
+fn pending_unless(is_done: bool, message: &str) -> Option<String> {
+    if is_done {
+        None
+    } else {
+        Some(message.to_owned())
+    }
+}
+
+/// A command that runs this binary with the configuration file `config`.
+fn caravel_command(config: &Path) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe().context("find this binary's path")?);
+    command.arg("--config").arg(config).kill_on_drop(true);
+    Ok(command)
 }

@@ -72,7 +72,7 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     let cli = Cli::try_parse_from(&merged.args);
     let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.describe_usage_error(&error)))?;
     // Apply the same steps as at the daemon's start.
-    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(
+    crate::cli::daemon::cluster_wide::mark_file_settings_as_given(
         &mut cli.command,
         &merged.settings,
     );
