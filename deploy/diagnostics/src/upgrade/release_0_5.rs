@@ -10,7 +10,7 @@ const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// The annotations of ingress-nginx that were ignored before this release, or made the Ingress deny
 /// all requests.
-const NEW_ANNOTATIONS: &[&str] = &[
+const NEWLY_APPLIED_ANNOTATIONS: &[&str] = &[
     "configuration-snippet",
     "configuration-snippets",
     "default-backend",
@@ -24,16 +24,19 @@ const NEW_ANNOTATIONS: &[&str] = &[
     "ssl-passthrough",
 ];
 
-/// Each row has the release, a kind, a predicate for the affected objects, and a message. The
-/// message is printed next to an affected object, so "it" normally means that object. The kind
+/// Each row has the release, a kind, a predicate for the affected objects, and a message. The kind
 /// `Pod` includes pod templates, and `Job` includes the templates of CronJobs.
+///
+/// A message describes the behaviour after the upgrade. It is printed next to an affected object,
+/// so "it" normally means that object.
 pub const CHANGES: &[Change] = &[
     (
         RELEASE,
         "Ingress",
-        has_new_annotation,
-        // To close a host is to deny all requests for it. The budget limits how much of the proxy's
-        // memory a namespace's Ingresses may use.
+        has_newly_applied_annotation,
+        // Before: a snippet made the controller deny all requests for the host ("close" the host).
+        // Now: the controller serves the host if it supports the snippet's directives. The budget
+        // limits how much of the proxy's memory a namespace's Ingresses may use.
         "the built-in controller applies more of its annotations of ingress-nginx, and a snippet that it understands no longer closes the host. Snippets and aliases take more of the namespace's budget: if that is nearly spent, another Ingress may stop being served",
     ),
     (
@@ -92,7 +95,8 @@ pub const CHANGES: &[Change] = &[
             text(set, "/spec/updateStrategy/type") == "RollingUpdate"
                 && set["spec"]["updateStrategy"]["rollingUpdate"].is_null()
         },
-        // Earlier releases could recreate such a set's pods from the old template for ever.
+        // Before: a rollout could recreate the pods from the old template for ever.
+        // Now: the rollout uses the new template.
         "a rollout that recreates pods from the old template continues with the new one",
     ),
     (
@@ -110,7 +114,8 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "DaemonSet",
         has_surge_and_min_ready_seconds,
-        // With `maxSurge` and `minReadySeconds`, earlier releases updated only the first node.
+        // Before: a rollout updated only the first node.
+        // Now: the rollout continues with the other nodes.
         "a rollout that has stopped at its first node continues",
     ),
     (
@@ -149,7 +154,8 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "CustomResourceDefinition",
         |crd| crd["metadata"]["name"] == "ipaddresspools.metallb.io",
-        // The last "it" is MetalLB, whose installation this CRD reveals.
+        // This CRD shows that MetalLB is installed. The built-in load balancer now serves a Service
+        // until MetalLB assigns an address, and also while MetalLB has no address pool.
         "the built-in load balancer serves Services until MetalLB assigns them addresses, and while it has no pool",
     ),
     (
@@ -159,6 +165,7 @@ pub const CHANGES: &[Change] = &[
             map["metadata"]["name"] == "argocd-cm"
                 && map["data"]["application.resourceTrackingMethod"] != "label"
         },
+        // The cause is that API discovery no longer offers the group `extensions` for listing.
         "Argo CD prunes no manifests of extensions/v1beta1 unless application.resourceTrackingMethod is label",
     ),
     (
@@ -172,26 +179,47 @@ pub const CHANGES: &[Change] = &[
     (
         RELEASE,
         "PersistentVolume",
-        is_reserved_by_hand,
+        has_claim_ref_set_by_user,
+        // Before: the claim in `claimRef` was bound even if the volume lacked its access mode.
+        // Now: such a claim may get another volume.
         "its claimRef no longer binds a new claim that asks for an access mode which it lacks. A bound claim stays bound",
     ),
 ];
 
-/// Whether a user set the volume's `claimRef`. Bound volumes count too, because their manifests may
-/// be applied again.
-fn is_reserved_by_hand(volume: &Value) -> bool {
-    let annotations = &volume["metadata"]["annotations"];
-    volume["spec"]["claimRef"].is_object()
-        && annotations[BOUND_BY_CONTROLLER].is_null()
-        && annotations[PROVISIONED_BY].is_null()
+/// Whether the Ingress has an annotation of ingress-nginx that this release begins to apply.
+fn has_newly_applied_annotation(ingress: &Value) -> bool {
+    let annotation_value = |name: &str| {
+        ingress["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")].as_str()
+    };
+    let has_host_without_paths =
+        items(&ingress["spec"]["rules"]).any(|rule| rule["http"].is_null());
+    let redirects = [
+        "permanent-redirect",
+        "temporal-redirect",
+        "rewrite-target",
+        "app-root",
+    ];
+    let redirects_host_without_paths = has_host_without_paths
+        && redirects
+            .iter()
+            .any(|name| annotation_value(name).is_some());
+    NEWLY_APPLIED_ANNOTATIONS
+        .iter()
+        .any(|name| annotation_value(name).is_some())
+        || redirects_host_without_paths
+        || annotation_value("proxy-request-buffering") == Some("on")
+        || annotation_value("upstream-vhost").is_some_and(|host| host.contains('$'))
+}
+
+fn has_path_that_needs_normalizing(ingress: &Value) -> bool {
+    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
+    paths
+        .map(|path| text(path, "/path"))
+        .any(|path| !path.is_ascii() || path.contains(['%', ' ']) || path.contains("//"))
 }
 
 fn has_hook(pod: &Value, hook: &str) -> bool {
     containers(pod).any(|container| container["lifecycle"][hook].is_object())
-}
-
-fn has_liveness_or_startup_probe(container: &Value) -> bool {
-    container["livenessProbe"].is_object() || container["startupProbe"].is_object()
 }
 
 /// Whether a probe names a port that the container lacks, or is an exec probe. Every exec probe
@@ -208,6 +236,10 @@ fn has_probe_that_may_not_run(container: &Value) -> bool {
                 || is_unknown(&probe["httpGet"]["port"])
                 || is_unknown(&probe["tcpSocket"]["port"])
         })
+}
+
+fn has_liveness_or_startup_probe(container: &Value) -> bool {
+    container["livenessProbe"].is_object() || container["startupProbe"].is_object()
 }
 
 fn has_empty_selector(constraint: &Value) -> bool {
@@ -227,37 +259,17 @@ fn has_surge_and_min_ready_seconds(set: &Value) -> bool {
         && *surge != "0%"
 }
 
-/// Whether the Ingress has an annotation of ingress-nginx that this release begins to apply.
-fn has_new_annotation(ingress: &Value) -> bool {
-    let value = |name: &str| {
-        ingress["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")].as_str()
-    };
-    let has_host_without_paths =
-        items(&ingress["spec"]["rules"]).any(|rule| rule["http"].is_null());
-    let redirects = [
-        "permanent-redirect",
-        "temporal-redirect",
-        "rewrite-target",
-        "app-root",
-    ];
-    let redirects_host_without_paths =
-        has_host_without_paths && redirects.iter().any(|name| value(name).is_some());
-    NEW_ANNOTATIONS.iter().any(|name| value(name).is_some())
-        || redirects_host_without_paths
-        || value("proxy-request-buffering") == Some("on")
-        || value("upstream-vhost").is_some_and(|host| host.contains('$'))
-}
-
-fn has_path_that_needs_normalizing(ingress: &Value) -> bool {
-    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
-    paths
-        .map(|path| text(path, "/path"))
-        .any(|path| !path.is_ascii() || path.contains(['%', ' ']) || path.contains("//"))
-}
-
 fn has_only_named_ports(service: &Value) -> bool {
     let ports = &service["spec"]["ports"];
     ports[0].is_object() && items(ports).all(|port| port["targetPort"].is_string())
+}
+
+/// Bound volumes count too, because their manifests may be applied again.
+fn has_claim_ref_set_by_user(volume: &Value) -> bool {
+    let annotations = &volume["metadata"]["annotations"];
+    volume["spec"]["claimRef"].is_object()
+        && annotations[BOUND_BY_CONTROLLER].is_null()
+        && annotations[PROVISIONED_BY].is_null()
 }
 
 #[cfg(test)]
