@@ -7,9 +7,16 @@
 //! metric   http_requests, of the Pods in shop (by a default rule)
 //! ```
 //!
-//! Each namespace has its own metric names, so a series in one never changes the meaning of a
-//! metric in another. If several rules produce the same metric, the last rule wins. In contrast,
-//! prometheus-adapter has one list for the whole cluster (pkg/custom-provider/series_registry.go).
+//! A metric is looked up in this order:
+//!
+//! 1. Families that the rule's query can read for the requested namespace come first. So `x` can be
+//!    a gauge in one namespace, and the rate of `x_total` in another.
+//! 2. If several rules produce the metric from those families, the last rule wins.
+//! 3. If there is no such family, one from another namespace supplies the series' name. The metric
+//!    then exists, but its query finds no values in the requested namespace.
+//!
+//! In contrast, prometheus-adapter has one list for the whole cluster
+//! (pkg/custom-provider/series_registry.go).
 
 mod discovery;
 
@@ -26,26 +33,6 @@ use crate::Rules;
 use crate::gathered::Families;
 use crate::rules::Rule;
 
-/// The series and the rule from which a metric is computed.
-#[derive(Clone, Debug)]
-pub struct Entry {
-    pub series: String,
-    pub rule: Rule,
-}
-
-/// For each metric name: the index of each rule that produces it, with the family of series that
-/// the rule reads. The last rule comes first.
-type Sources = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
-
-/// The metrics of one namespace.
-#[derive(Debug)]
-struct NamespaceMetrics {
-    /// The version of the namespace's list of families from which these metrics were built.
-    version: u64,
-    custom: Sources,
-    external: Sources,
-}
-
 #[derive(Debug)]
 pub struct MetricRegistry {
     rules: Rules,
@@ -55,58 +42,25 @@ pub struct MetricRegistry {
     discovery_cache: Mutex<Option<(Catalog, discovery::ResourceNames)>>,
 }
 
-/// Ranks the families from which a metric could be computed. The fields are compared in order, and
-/// the greatest candidate wins.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate<'a> {
-    /// Whether the rule's query can read this family for the requested namespace. A family that
-    /// it cannot read is the last resort.
-    applies: bool,
-    rule_index: usize,
-    is_in_requested_namespace: bool,
-    /// The first name in alphabetical order wins.
-    series: Reverse<&'a str>,
+/// The series and the rule from which a metric is computed.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// The series' name, such as `http_requests_total`.
+    pub series: String,
+    pub rule: Rule,
 }
 
-impl NamespaceMetrics {
-    fn new(rules: &Rules, mut families: Vec<Arc<Family>>, version: u64) -> Self {
-        families.sort_unstable();
-        let selectors = rules.selectors();
-        let queries = Vec::from_iter(selectors.iter().map(|(query, _)| query.as_str()));
-        NamespaceMetrics {
-            version,
-            custom: apply_rules(&rules.custom, &queries, &families),
-            external: apply_rules(&rules.external, &queries, &families),
-        }
-    }
-}
+/// The sources of each metric, by its name. A *source* is the index of a rule that produces the
+/// metric, and the family that the rule reads. The last rule's sources come first.
+type SourcesByMetric = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
 
-/// Returns the metrics that `rules` produce from `families`.
-///
-/// Each rule selects series with its `seriesQuery`, and `queries` lists the distinct ones. The
-/// queries have been evaluated already: `family.selectors` has the index of each matching query.
-fn apply_rules(rules: &[Rule], queries: &[&str], families: &[Arc<Family>]) -> Sources {
-    let mut sources = Sources::new();
-    for (rule_index, rule) in rules.iter().enumerate().rev() {
-        let (series_query, _) = &rule.series;
-        let position = queries
-            .iter()
-            .position(|query| *query == series_query.as_str());
-        let Some(selector_index) = position.and_then(|index| u32::try_from(index).ok()) else {
-            continue;
-        };
-        for family in families {
-            if family.selectors.contains(&selector_index)
-                && let Some(metric) = rule.metric(&family.name)
-            {
-                sources
-                    .entry(metric)
-                    .or_default()
-                    .push((rule_index, family.clone()));
-            }
-        }
-    }
-    sources
+/// The metrics of one namespace.
+#[derive(Debug)]
+struct NamespaceMetrics {
+    /// The version of the namespace's list of families from which these metrics were built.
+    version: u64,
+    custom: SourcesByMetric,
+    external: SourcesByMetric,
 }
 
 impl MetricRegistry {
@@ -163,16 +117,17 @@ impl MetricRegistry {
         metric: &str,
     ) -> Option<(Entry, String)> {
         let rules = &self.rules.custom;
-        // `label(rule)` is the label that names objects of this kind, such as `pod` for Pods. It is
-        // cached only for this request, because CRDs can be added and removed.
-        let labels = vec![OnceCell::new(); rules.len()];
-        let label = |rule: usize| {
-            labels[rule]
-                .get_or_init(|| rules[rule].label(kinds, resource_type))
+        // The *object label* is the label that names objects of this kind, such as `pod` for Pods.
+        // It depends on the rule, and is cached only for this request, because CRDs can be added
+        // and removed.
+        let object_labels = vec![OnceCell::new(); rules.len()];
+        let object_label = |rule_index: usize| {
+            object_labels[rule_index]
+                .get_or_init(|| rules[rule_index].label(kinds, resource_type))
                 .as_ref()
         };
-        let has_object_label = |rule: usize, family: &Family| {
-            label(rule).is_some_and(|label| family.labels.contains(label))
+        let has_object_label = |rule_index: usize, family: &Family| {
+            object_label(rule_index).is_some_and(|label| family.labels.contains(label))
         };
         let (rule_index, entry) = self.find(
             rules,
@@ -180,7 +135,7 @@ impl MetricRegistry {
             namespace,
             has_object_label,
         )?;
-        Some((entry, label(rule_index)?.clone()))
+        Some((entry, object_label(rule_index)?.clone()))
     }
 
     pub fn external(&self, namespace: &str, metric: &str) -> Option<Entry> {
@@ -197,8 +152,8 @@ impl MetricRegistry {
     /// rule's index. `sources_in` looks the metric up in one namespace. Each namespace's first
     /// usable source is a [`Candidate`], and the best candidate wins.
     ///
-    /// The winner may come from another namespace. That exposes none of its values: only the
-    /// series' name is returned, and the rule's query decides which namespace is read.
+    /// A winner from another namespace exposes none of that namespace's values: only the series'
+    /// name is returned, and the rule's query decides which namespace is read.
     fn find<'a>(
         &'a self,
         rules: &[Rule],
@@ -212,25 +167,84 @@ impl MetricRegistry {
             .filter_map(|(source_namespace, metrics)| {
                 let (rule_index, family) = sources_in(metrics)?
                     .iter()
-                    .find(|(rule, family)| is_usable(*rule, family))?;
-                let is_own = source_namespace == namespace;
-                let applies =
-                    is_own || source_namespace.is_empty() || !rules[*rule_index].is_namespaced();
+                    .find(|(rule_index, family)| is_usable(*rule_index, family))?;
+                let is_in_requested_namespace = source_namespace == namespace;
+                let is_readable = is_in_requested_namespace
+                    || source_namespace.is_empty()
+                    || !rules[*rule_index].is_namespaced();
                 Some(Candidate {
-                    applies,
+                    is_readable,
                     rule_index: *rule_index,
-                    is_in_requested_namespace: is_own,
-                    series: Reverse(family.name.as_str()),
+                    is_in_requested_namespace,
+                    series_name: Reverse(family.name.as_str()),
                 })
             });
         let best = candidates.max()?;
-        let Reverse(series) = best.series;
+        let Reverse(series_name) = best.series_name;
         let entry = Entry {
-            series: series.to_owned(),
+            series: series_name.to_owned(),
             rule: rules[best.rule_index].clone(),
         };
         Some((best.rule_index, entry))
     }
+}
+
+/// Ranks the families from which a metric could be computed. The fields are compared in order, and
+/// the greatest candidate wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate<'a> {
+    /// Whether the rule's query reads this family when it runs for the requested namespace.
+    is_readable: bool,
+    rule_index: usize,
+    is_in_requested_namespace: bool,
+    /// The first name in alphabetical order wins.
+    series_name: Reverse<&'a str>,
+}
+
+impl NamespaceMetrics {
+    fn new(rules: &Rules, mut families: Vec<Arc<Family>>, version: u64) -> Self {
+        families.sort_unstable();
+        let selectors = rules.selectors();
+        let selector_texts = Vec::from_iter(selectors.iter().map(|(text, _)| text.as_str()));
+        NamespaceMetrics {
+            version,
+            custom: apply_rules(&rules.custom, &selector_texts, &families),
+            external: apply_rules(&rules.external, &selector_texts, &families),
+        }
+    }
+}
+
+/// Returns the metrics that `rules` produce from `families`.
+///
+/// Each rule has a *selector* (its `seriesQuery`), such as `{namespace!=""}`. `selector_texts`
+/// lists the distinct selectors, and `family.selectors` has the indexes of those that match the
+/// family.
+fn apply_rules(
+    rules: &[Rule],
+    selector_texts: &[&str],
+    families: &[Arc<Family>],
+) -> SourcesByMetric {
+    let mut sources = SourcesByMetric::new();
+    for (rule_index, rule) in rules.iter().enumerate().rev() {
+        let (rule_selector, _) = &rule.series;
+        let position = selector_texts
+            .iter()
+            .position(|text| *text == rule_selector.as_str());
+        let Some(selector_index) = position.and_then(|index| u32::try_from(index).ok()) else {
+            continue;
+        };
+        for family in families {
+            if family.selectors.contains(&selector_index)
+                && let Some(metric) = rule.metric(&family.name)
+            {
+                sources
+                    .entry(metric)
+                    .or_default()
+                    .push((rule_index, family.clone()));
+            }
+        }
+    }
+    sources
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 //! newest response of each node.
 //!
 //! Nodes send values only for the series that queries use. A query registers a *want* (a series
-//! name and a namespace) for each of them, and gets a sequence number, its *serial*. The query then
-//! waits until every node has responded to a request with those wants, or has failed to:
+//! name and a namespace) for each of them. New wants get increasing numbers, their *serials*, and a
+//! request to a node covers all wants so far. The query waits until every node has *reached* its
+//! highest serial, which means that a request that covers it has succeeded or failed:
 //!
 //! ```text
 //! want(shop, [hits_total])                  returns the serial 7
-//! build_request(n1), store_response(n1)     all_nodes_reached(7) is false: n2 was asked up to 6
+//! build_request(n1), store_response(n1)     all_nodes_reached(7) is false: n2 is still at 6
 //! build_request(n2), store_response(n2)     all_nodes_reached(7) is true: the query can run
 //! ```
 //!
@@ -53,21 +54,20 @@ pub struct Gathered {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// The version of the stored list of this node's families. Requests and responses carry it in
-    /// the field `known`.
+    /// The version of the stored list of this node's families.
     families_version: u64,
     /// The pods that are bound to the node, according to the API.
     pods: pods::Pods,
-    /// The [`PendingRequest::serial`] of the last request to this node that succeeded or failed, or
-    /// `None` before the node's first response.
-    serial: Option<u64>,
+    /// The highest serial that this node has reached, or `None` before its first response.
+    reached_serial: Option<u64>,
     responded_at: u64,
     /// The values by series name, then by namespace.
     series: HashMap<String, HashMap<String, Vec<StoredSeries>>>,
     /// The memory of `series`, by namespace.
     bytes: HashMap<String, usize>,
-    /// Wanted series that are wholly or partly missing from `series`, because of a limit.
-    omitted: HashSet<Want>,
+    /// The wants whose values are wholly or partly missing from `series`. A size limit was reached
+    /// in the request, in the response, or in the leader's memory.
+    incomplete_wants: HashSet<Want>,
 }
 
 /// A request to a node, with the state that is needed to process its response.
@@ -75,9 +75,9 @@ struct Node {
 pub struct PendingRequest {
     pub request: SeriesRequest,
     /// The request covers every want up to this serial.
-    serial: u64,
-    /// The wants up to `serial` that were left out, because the request would have been too large.
-    omitted: Vec<Want>,
+    newest_serial: u64,
+    /// The wants that were left out, because the request would have been too large.
+    unsent_wants: Vec<Want>,
 }
 
 /// One series of one pod, with a value for each of the pod's `times`.
@@ -103,15 +103,15 @@ impl Gathered {
     /// that node.
     pub fn build_request(
         &mut self,
-        name: &str,
+        node_name: &str,
         rules: &Rules,
         cluster: &dyn Inventory,
         now: u64,
     ) -> PendingRequest {
-        let node = self.nodes.entry(name.to_owned()).or_default();
-        node.pods.refresh(cluster, name, now);
+        let node = self.nodes.entry(node_name.to_owned()).or_default();
+        node.pods.refresh(cluster, node_name, now);
         self.wants.expire(now);
-        let (wants, omitted) = self
+        let (wants, unsent_wants) = self
             .wants
             .of_node(|namespace| node.pods.has_any_in(namespace));
         let selectors = rules.selectors().into_iter();
@@ -119,14 +119,15 @@ impl Gathered {
             keep_ms: rules.range_ms,
             wants,
             selectors: selectors.map(|(_, selector)| selector.into()).collect(),
+            // The node sends its list of families only if its version differs from this one.
             known: node.families_version,
-            monitored: self.monitored.get(name).cloned().unwrap_or_default(),
+            monitored: self.monitored.get(node_name).cloned().unwrap_or_default(),
         };
-        let serial = self.wants.serial();
+        let newest_serial = self.wants.newest_serial();
         PendingRequest {
             request,
-            serial,
-            omitted,
+            newest_serial,
+            unsent_wants,
         }
     }
 
@@ -142,7 +143,7 @@ impl Gathered {
     /// Whether, for every node, a request for the wants up to `serial` has succeeded or failed.
     /// Nodes that have never responded are ignored.
     pub fn all_nodes_reached(&self, serial: u64) -> bool {
-        let mut serials = self.nodes.values().filter_map(|node| node.serial);
+        let mut serials = self.nodes.values().filter_map(|node| node.reached_serial);
         serials.all(|reached| reached >= serial)
     }
 
@@ -155,21 +156,21 @@ impl Gathered {
             .filter(|node| node.responded_at + STALE_MS >= now);
         fresh.any(|node| match want.namespace.as_str() {
             "" => node
-                .omitted
+                .incomplete_wants
                 .iter()
-                .any(|omitted| omitted.series == want.series),
-            _ => node.omitted.contains(want),
+                .any(|incomplete| incomplete.series == want.series),
+            _ => node.incomplete_wants.contains(want),
         })
     }
 
     /// Records that a node did not respond, so that queries stop waiting for `pending`.
     /// The node's earlier values remain valid until they are stale.
-    pub fn missed(&mut self, name: &str, pending: &PendingRequest) {
+    pub fn missed(&mut self, node_name: &str, pending: &PendingRequest) {
         // A node that has never responded keeps `None`, so that queries do not wait for it.
-        if let Some(node) = self.nodes.get_mut(name)
-            && node.serial.is_some()
+        if let Some(node) = self.nodes.get_mut(node_name)
+            && node.reached_serial.is_some()
         {
-            node.serial = Some(pending.serial);
+            node.reached_serial = Some(pending.newest_serial);
         }
     }
 
@@ -177,31 +178,33 @@ impl Gathered {
     /// values.
     pub fn store_response(
         &mut self,
-        name: &str,
+        node_name: &str,
         pending: PendingRequest,
         answer: Answer,
         cluster: &dyn Inventory,
         now: u64,
     ) {
-        let mut node = self.take_node(name);
-        node.pods.refresh(cluster, name, now);
-        node.serial = Some(pending.serial);
+        let mut node = self.take_node(node_name);
+        node.pods.refresh(cluster, node_name, now);
+        node.reached_serial = Some(pending.newest_serial);
         node.responded_at = now;
-        // Note the wants that did not fit into the request, or that the node left out.
         let omitted_by_node = answer
             .omitted
             .into_iter()
             .filter(|want| node.pods.has_any_in(&want.namespace));
-        node.omitted = omitted_by_node.chain(pending.omitted).collect();
+        node.incomplete_wants = omitted_by_node.chain(pending.unsent_wants).collect();
         for pod in answer.pods {
             // `verified` drops the pods and Services that the API does not confirm.
             if let Some(pod) = node.pods.verified(pod, cluster, now) {
-                self.store_pod(name, &mut node, pod);
+                self.store_pod(node_name, &mut node, pod);
             }
         }
-        // The response has the list of families only if the list's version has changed.
+        // `answer.known` is the node's current version of its list of families. The response
+        // includes the list only if that version is new to the leader.
         if answer.known != node.families_version {
-            let is_complete = self.families.replace(name, answer.families, &node.pods);
+            let is_complete = self
+                .families
+                .replace(node_name, answer.families, &node.pods);
             // If a limit kept some families from being stored, reset the version so that the node
             // sends the list again.
             node.families_version = if is_complete {
@@ -210,18 +213,18 @@ impl Gathered {
                 NO_FAMILIES
             };
         }
-        self.nodes.insert(name.to_owned(), node);
+        self.nodes.insert(node_name.to_owned(), node);
     }
 
     /// Drops all data of a deleted node.
-    pub fn forget(&mut self, name: &str) {
-        let node = self.take_node(name);
-        self.families.replace(name, Vec::new(), &node.pods);
+    pub fn forget(&mut self, node_name: &str) {
+        let node = self.take_node(node_name);
+        self.families.replace(node_name, Vec::new(), &node.pods);
     }
 
     /// Removes a node's entry and returns it, after dropping its values.
-    fn take_node(&mut self, name: &str) -> Node {
-        let mut node = self.nodes.remove(name).unwrap_or_default();
+    fn take_node(&mut self, node_name: &str) -> Node {
+        let mut node = self.nodes.remove(node_name).unwrap_or_default();
         node.series = HashMap::new();
         for (namespace, bytes) in node.bytes.drain() {
             let left = self.bytes.remove(&namespace).unwrap_or(0) - bytes;
@@ -233,7 +236,7 @@ impl Gathered {
     }
 
     /// Adds one pod's series to `node`. A series that would exceed its namespace's memory limit is
-    /// recorded in `node.omitted` instead.
+    /// recorded in `node.incomplete_wants` instead.
     fn store_pod(&mut self, node_name: &str, node: &mut Node, pod: PodSeries) {
         // Nodes send ages instead of times, so that no two clocks are compared.
         let times = pod
@@ -247,8 +250,8 @@ impl Gathered {
             services: pod.services,
             times: times.collect(),
         });
-        let used_before = self.bytes.get(&stored_pod.namespace).copied().unwrap_or(0);
-        let mut added = 0;
+        let bytes_before = self.bytes.get(&stored_pod.namespace).copied().unwrap_or(0);
+        let mut bytes_added = 0;
         for reported in pod
             .series
             .into_iter()
@@ -262,14 +265,14 @@ impl Gathered {
             let namespace = stored_pod.namespace.clone();
             let values_size = size_of::<f64>() * reported.values.len();
             let size = series.size() + values_size + size_of::<StoredSeries>();
-            if used_before + added + size > MAX_NAMESPACE_BYTES {
-                node.omitted.insert(Want {
+            if bytes_before + bytes_added + size > MAX_NAMESPACE_BYTES {
+                node.incomplete_wants.insert(Want {
                     series: series_name,
                     namespace,
                 });
                 continue;
             }
-            added += size;
+            bytes_added += size;
             let (pod, values) = (stored_pod.clone(), reported.values);
             let stored = node
                 .series
@@ -283,10 +286,10 @@ impl Gathered {
                 values,
             });
         }
-        if added > 0 {
-            *node.bytes.entry(stored_pod.namespace.clone()).or_default() += added;
+        if bytes_added > 0 {
+            *node.bytes.entry(stored_pod.namespace.clone()).or_default() += bytes_added;
             self.bytes
-                .insert(stored_pod.namespace.clone(), used_before + added);
+                .insert(stored_pod.namespace.clone(), bytes_before + bytes_added);
         }
     }
 }

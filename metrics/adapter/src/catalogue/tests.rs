@@ -1,32 +1,45 @@
 //! Tests which series and which rule a custom or external metric is computed from, and which
 //! metrics are listed by API discovery. A `Family` is a group of series in one namespace that have
 //! the same name and the same label names.
+//!
+//! Most tests use these default rules, which are listed in order of preference:
+//!
+//! ```text
+//! series             metric
+//! x                  x
+//! x_total            x, as a rate
+//! x_seconds_total    x, as a rate
+//! ```
+//!
+//! A custom metric exists for each kind that a label names, such as `pods/x` for the label `pod`.
 
 use super::*;
 use crate::rules::{Source, resource};
 
+/// Builds a family that matches the first selector of the rules. `labels` is comma-separated.
 fn family(namespace: &str, name: &str, labels: &str) -> Family {
     Family {
         name: name.into(),
         labels: labels.split(',').map(str::to_owned).collect(),
+        // These are indexes into `Rules::selectors`.
         selectors: vec![0],
         namespace: namespace.into(),
     }
 }
 
-/// Builds a registry with the default rules, as if each family matched only the selector
-/// `{namespace...}`. The rules with that selector look at a series' name, and not at its type.
+/// Builds a registry in which only the default rules in this file's header apply. Those rules share
+/// one selector, so each family is marked as matching that selector alone.
 fn default_registry(families: &[Family]) -> MetricRegistry {
     let rules = Rules::defaults(Source::Nodes);
     let is_generic_selector = |selector: &&(String, _)| selector.0.starts_with("{namespace");
-    let index = rules
+    let selector_index = rules
         .selectors()
         .iter()
         .position(is_generic_selector)
         .unwrap();
     let mut families = families.to_vec();
     for family in &mut families {
-        family.selectors = vec![index as u32];
+        family.selectors = vec![selector_index as u32];
     }
     MetricRegistry::new(&rules, families.iter())
 }
@@ -44,6 +57,7 @@ fn the_default_rules_map_labels_to_resources() {
         // This name attempts a PromQL injection, and must yield no metric.
         family("b", "x{namespace=\"a\"})+sum(y", "namespace"),
     ]);
+    // The suffix " cluster" marks a kind that is not namespaced.
     let all = registry.all_custom(&Catalog::built_in());
     let all: Vec<String> = all
         .iter()
@@ -78,6 +92,7 @@ fn each_namespace_has_its_own_metric_names() {
     ]);
     let kinds = Catalog::built_in();
     let pods = resource(&kinds, "pods").unwrap();
+    // In `both`, the gauge wins, because the default rules prefer it to the rate of `x_total`.
     for (namespace, series) in [("gauge", "x"), ("counter", "x_total"), ("both", "x")] {
         let (custom, _) = registry.custom(&kinds, pods, namespace, "x").unwrap();
         assert_eq!(custom.series, series);
@@ -117,10 +132,13 @@ fn metrics_discovery_is_bounded_and_shared_fairly_among_namespaces() {
     let labels = "namespace,pod,service,secret,configmap,deployment,job,role";
     // The greedy namespaces have 3000 metrics between them, each of which describes many kinds. The
     // single metric of the namespace `z` must still be listed.
+    //
+    // A discovery entry takes about 165 bytes. Fewer than 2500 fit into one namespace's limit (384
+    // KiB), and fewer than 6500 into the overall limit (1 MiB).
     for (greedy_namespaces, max_listed) in [(1, 2500), (10, 6500)] {
         let greedy_family = |index: usize| {
             family(
-                &format!("a{}", index % greedy_namespaces),
+                &format!("greedy{}", index % greedy_namespaces),
                 &format!("a{index}"),
                 labels,
             )
@@ -135,7 +153,8 @@ fn metrics_discovery_is_bounded_and_shared_fairly_among_namespaces() {
             listed.len()
         );
         assert!(registry.all_external().any(|name| name == "zzz"));
-        assert!(registry.external("a0", "a990").is_some());
+        // A metric can be queried even if it did not fit into the list.
+        assert!(registry.external("greedy0", "a990").is_some());
     }
 }
 

@@ -60,7 +60,7 @@ impl Subscriptions {
         Ok(newest)
     }
 
-    pub fn serial(&self) -> u64 {
+    pub fn newest_serial(&self) -> u64 {
         self.serial
     }
 
