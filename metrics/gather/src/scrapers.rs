@@ -8,9 +8,9 @@
 //!
 //! ```text
 //! gather              keeps one task for each node
-//!   run_node          is that task: it runs `scrape` and the long poll concurrently
-//!     scrape          waits until the next regular or extra round is due
-//!       round         calls `scrape_endpoint` for each endpoint, under one deadline
+//!   run_node          is that task: it runs `run_rounds` and the long poll concurrently
+//!     run_rounds      waits until the next regular or extra round is due
+//!       run_round     calls `scrape_endpoint` for each endpoint, under one deadline
 //! ```
 
 use crate::connection::Connection;
@@ -40,14 +40,14 @@ struct Shared {
     gatherer: Gatherer,
     /// Limits how many responses are read and processed at once.
     permits: Semaphore,
+    /// When this leader began to scrape.
     began: Instant,
-    /// The current number of nodes.
-    nodes: AtomicUsize,
+    node_count: AtomicUsize,
     /// Whether the nodes should be long-polled for changes in load.
     is_listening: watch::Sender<bool>,
     /// A lock that a task holds while it pauses before an extra round, so that the extra rounds of
     /// different nodes are spaced out.
-    pace: Mutex<()>,
+    extra_round_spacing: Mutex<()>,
     /// The nodes whose metrics the handlers may have stored.
     scraped: parking_lot::Mutex<BTreeSet<String>>,
 }
@@ -74,9 +74,9 @@ impl Shared {
 /// Tells the handlers to delete the metrics of all nodes when the gatherer's future is dropped. The
 /// nodes' tasks cannot do that themselves: an aborted task may be dropped only after the next
 /// gatherer has started, and would then erase that gatherer's data.
-struct EndOnDrop<'a>(&'a Shared);
+struct ForgetNodesOnDrop<'a>(&'a Shared);
 
-impl Drop for EndOnDrop<'_> {
+impl Drop for ForgetNodesOnDrop<'_> {
     fn drop(&mut self) {
         self.0.gatherer.progress.end();
         for node in self.0.scraped.lock().iter() {
@@ -89,27 +89,27 @@ type Task = AbortOnDropHandle<()>;
 
 pub(crate) async fn gather(
     gatherer: Gatherer,
-    mut nodes: impl FnMut() -> Vec<Node> + Send,
+    mut list_nodes: impl FnMut() -> Vec<Node> + Send,
 ) -> Infallible {
     let shared = Arc::new(Shared {
         gatherer,
         permits: Semaphore::new(MAX_CONCURRENT_READS),
         began: Instant::now(),
-        nodes: AtomicUsize::new(0),
+        node_count: AtomicUsize::new(0),
         is_listening: watch::Sender::new(false),
-        pace: Mutex::new(()),
+        extra_round_spacing: Mutex::new(()),
         scraped: Default::default(),
     });
     // Declare the guard before `tasks`, so that the tasks are aborted before the guard is dropped.
-    let _end = EndOnDrop(&shared);
+    let _guard = ForgetNodesOnDrop(&shared);
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
-    let mut current = nodes();
+    let mut current = list_nodes();
     let names = current.iter().map(|node| node.name.clone());
     // `progress` tracks the nodes whose first scrapes are still awaited. Metrics are served only
     // once no such node is left.
     shared.gatherer.progress.begin(names);
     loop {
-        shared.nodes.store(current.len(), Ordering::Relaxed);
+        shared.node_count.store(current.len(), Ordering::Relaxed);
         shared.update_is_listening();
         let listed: BTreeMap<String, Node> = current
             .into_iter()
@@ -121,7 +121,7 @@ pub(crate) async fn gather(
         }
         start_nodes(&shared, listed, &mut tasks);
         sleep(NODE_LIST_PERIOD).await;
-        current = nodes();
+        current = list_nodes();
     }
 }
 
@@ -160,7 +160,8 @@ async fn stop_node(shared: &Shared, name: &str, task: Task) {
 
 /// Runs one node's rounds, and concurrently its long poll.
 async fn run_node(shared: Arc<Shared>, node: Node) {
-    let (requests, extra) = mpsc::channel(MAX_QUEUED_EXTRA_ROUNDS);
+    // The long poll requests extra rounds through this channel.
+    let (request_sender, round_requests) = mpsc::channel(MAX_QUEUED_EXTRA_ROUNDS);
     let listening = async {
         if let Some(listener) = &shared.gatherer.listener {
             let polls = PollTransport {
@@ -171,68 +172,48 @@ async fn run_node(shared: Arc<Shared>, node: Node) {
             };
             let is_needed = shared.is_listening.subscribe();
             let (name, permits) = (&node.name, &shared.permits);
-            listener::listen(listener, name, polls, permits, is_needed, requests).await;
+            listener::listen(listener, name, polls, permits, is_needed, request_sender).await;
         }
     };
-    tokio::join!(scrape(&shared, &node, extra), listening);
+    tokio::join!(run_rounds(&shared, &node, round_requests), listening);
 }
 
-struct PollTransport<'a> {
-    shared: &'a Shared,
-    node: &'a Node,
-    listener: &'a dyn Listener,
-    connection: Option<Connection>,
-}
-
-impl Transport for PollTransport<'_> {
-    async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String> {
-        let connection = match self.connection.take().filter(Connection::is_open) {
-            Some(open) => open,
-            None => Box::pin(Connection::open(self.node, &self.shared.gatherer.dialer))
-                .await
-                .map_err(|error| error.to_string())?,
-        };
-        let path = self.listener.path();
-        let (max_bytes, _timeout) = self.listener.limits();
-        let connection = self.connection.insert(connection);
-        let response = connection.send(path, body.into(), max_bytes, permits);
-        let (answer, _) = response.await.map_err(|error| error.to_string())?;
-        Ok(answer.body)
-    }
-
-    fn close(&mut self) {
-        self.connection = None;
-    }
-}
-
-/// Runs the regular and extra rounds of one node. `requests` delivers the node's requests for an
-/// extra round, each as a callback to run after that round.
-async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<AfterRound>) {
+/// Runs the regular and extra rounds of one node. `round_requests` delivers the node's requests for
+/// an extra round, each as a callback to run after that round.
+async fn run_rounds(shared: &Shared, node: &Node, mut round_requests: mpsc::Receiver<AfterRound>) {
     // The callbacks of the requests that the next round will satisfy.
-    let mut after_round = Vec::new();
-    let mut earliest_extra = Instant::now();
-    let mut regular_rounds = 0_u32;
-    // When the latest regular round began, relative to `shared.began`.
-    let mut last_start = Duration::ZERO;
+    let mut pending_callbacks = Vec::new();
+    let mut next_extra_allowed_at = Instant::now();
+    let mut regular_rounds_done = 0_u32;
+    // This time is relative to `shared.began`.
+    let mut last_regular_start = Duration::ZERO;
     let mut connection = None;
-    // The start of the next regular round. It is kept across extra rounds, which must not move it.
+    // This time is computed once after each regular round, so that extra rounds do not move it.
     let mut next_regular_start = None;
-    let mut failing = vec![false; shared.gatherer.handlers.len()];
+    let mut failing_endpoints = vec![false; shared.gatherer.handlers.len()];
     loop {
         // The phase is this node's offset within the scrape period.
-        let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
-        let next_round = || {
-            shared.began + schedule::next(phase, regular_rounds, last_start, shared.began.elapsed())
+        let phase = schedule::phase(&node.name, shared.node_count.load(Ordering::Relaxed));
+        let compute_next_start = || {
+            shared.began
+                + schedule::next(
+                    phase,
+                    regular_rounds_done,
+                    last_regular_start,
+                    shared.began.elapsed(),
+                )
         };
-        let due = *next_regular_start.get_or_insert_with(next_round);
+        let due = *next_regular_start.get_or_insert_with(compute_next_start);
         // This completes when the node has requested an extra round, and both rate limits allow it.
+        // It stores the callback first, because another round may begin during the wait and cancel
+        // this future. That round then satisfies the request.
         let requested_by_node = async {
-            after_round.push(requests.recv().await?);
+            pending_callbacks.push(round_requests.recv().await?);
             // Wait for this node's limit, and then for the limit across all nodes.
-            sleep_until(earliest_extra).await;
-            let _guard = shared.pace.lock().await;
+            sleep_until(next_extra_allowed_at).await;
+            let _guard = shared.extra_round_spacing.lock().await;
             sleep(EXTRA_INTERVAL_OVERALL).await;
-            earliest_extra = Instant::now() + EXTRA_INTERVAL_PER_NODE;
+            next_extra_allowed_at = Instant::now() + EXTRA_INTERVAL_PER_NODE;
             Some(())
         };
         let is_extra = tokio::select! {
@@ -243,54 +224,55 @@ async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<After
             Some(()) = requested_by_node => true,
         };
         // This round also satisfies the other requests that are queued by now.
-        after_round
-            .extend(std::iter::from_fn(|| requests.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
-        let began = Instant::now();
-        // The first round has a short time limit, because a new leader serves no metrics until
-        // every node has answered or failed. A dead node must therefore fail soon.
-        let time_limit = if regular_rounds == 0 {
+        pending_callbacks.extend(
+            std::iter::from_fn(|| round_requests.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS),
+        );
+        let round_began = Instant::now();
+        // The first round must be over when the second is due. A new leader serves no metrics until
+        // every node has responded or failed, so a dead node must fail soon.
+        let time_limit = if regular_rounds_done == 0 {
             schedule::SECOND_ROUND_DELAY
         } else {
             ROUND_TIMEOUT
         };
-        round(
+        run_round(
             shared,
             node,
             &mut connection,
-            &mut failing,
+            &mut failing_endpoints,
             is_extra,
             time_limit,
         )
         .await;
-        after_round.drain(..).for_each(|callback| callback());
+        pending_callbacks.drain(..).for_each(|callback| callback());
         if is_extra {
             continue;
         }
-        last_start = began - shared.began;
+        last_regular_start = round_began - shared.began;
         next_regular_start = None;
-        regular_rounds = regular_rounds.saturating_add(1);
+        regular_rounds_done = regular_rounds_done.saturating_add(1);
         // A rate needs two samples, so metrics are not served until each node has been scraped
         // twice, or has failed.
-        let has_first_endpoint_failed = failing.first() == Some(&true);
-        if regular_rounds >= 2 || has_first_endpoint_failed {
+        let has_first_endpoint_failed = failing_endpoints.first() == Some(&true);
+        if regular_rounds_done >= 2 || has_first_endpoint_failed {
             shared.gatherer.progress.stop_waiting_for(&node.name);
         }
     }
 }
 
 /// Scrapes all endpoints of a node. An extra round scrapes only those for which
-/// [`EndpointHandler::is_in_extra_rounds`] is true. `failing` records for each endpoint whether its last
-/// scrape failed.
-async fn round(
+/// [`EndpointHandler::is_in_extra_rounds`] is true. `failing_endpoints` records for each endpoint
+/// whether its last scrape failed.
+async fn run_round(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
-    failing: &mut [bool],
+    failing_endpoints: &mut [bool],
     is_extra: bool,
     time_limit: Duration,
 ) {
     let deadline = Instant::now() + time_limit;
-    for (handler, failing) in shared.gatherer.handlers.iter().zip(failing) {
+    for (handler, is_failing) in shared.gatherer.handlers.iter().zip(failing_endpoints) {
         if is_extra && !handler.is_in_extra_rounds() {
             continue;
         }
@@ -300,7 +282,7 @@ async fn round(
             *connection = None;
             Err(format!("no response within {time_limit:?}"))
         });
-        log_transition(&node.name, handler.path(), &outcome, failing);
+        log_transition(&node.name, handler.path(), &outcome, is_failing);
         if outcome.is_err() {
             handler.missed(&node.name);
         }
@@ -308,13 +290,17 @@ async fn round(
 }
 
 /// Logs once when a node's scrapes start to fail, and once when they recover.
-fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, failing: &mut bool) {
+fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, is_failing: &mut bool) {
     match outcome {
-        Err(why) if !*failing => tracing::info!(node, path, why, "cannot scrape a node's metrics"),
-        Ok(()) if *failing => tracing::info!(node, path, "a node's metrics can be scraped again"),
+        Err(why) if !*is_failing => {
+            tracing::info!(node, path, why, "cannot scrape a node's metrics")
+        }
+        Ok(()) if *is_failing => {
+            tracing::info!(node, path, "a node's metrics can be scraped again")
+        }
         _ => {}
     }
-    *failing = outcome.is_err();
+    *is_failing = outcome.is_err();
 }
 
 /// Scrapes one endpoint, and passes the response to its handler. One of [`Shared::permits`] is held
@@ -356,5 +342,34 @@ async fn scrape_endpoint(
                 return Err(error.to_string());
             }
         }
+    }
+}
+
+/// Sends one node's long polls, over a connection that the rounds do not use.
+struct PollTransport<'a> {
+    shared: &'a Shared,
+    node: &'a Node,
+    listener: &'a dyn Listener,
+    connection: Option<Connection>,
+}
+
+impl Transport for PollTransport<'_> {
+    async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String> {
+        let connection = match self.connection.take().filter(Connection::is_open) {
+            Some(open) => open,
+            None => Box::pin(Connection::open(self.node, &self.shared.gatherer.dialer))
+                .await
+                .map_err(|error| error.to_string())?,
+        };
+        let path = self.listener.path();
+        let (max_bytes, _timeout) = self.listener.limits();
+        let connection = self.connection.insert(connection);
+        let response = connection.send(path, body.into(), max_bytes, permits);
+        let (answer, _) = response.await.map_err(|error| error.to_string())?;
+        Ok(answer.body)
+    }
+
+    fn close(&mut self) {
+        self.connection = None;
     }
 }
