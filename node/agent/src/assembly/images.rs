@@ -22,8 +22,8 @@ impl Assembly {
             node: self.config.name.clone(),
             node_events: self.shared.events.clone(),
             images: self.platform.image_store.clone()?,
-            registries: self.config.registries.clone(),
-            directories,
+            registries_path: self.config.registries.clone(),
+            archive_directories: directories,
             imported: self.gates.images_imported.clone(),
         };
         let component = Component::restarting("image-import", inputs, ImageFiles::run);

@@ -56,7 +56,7 @@ impl Assembly {
             runtimes_dir: self.config.runtimes_dir.clone(),
             health: self.shared.health.clone(),
             start_failed: self.start_failed.clone(),
-            checked: self.gates.runtime_checked.clone(),
+            startup_may_continue: self.gates.runtime_checked.clone(),
         };
         Component::restarting("runtime-check", inputs, RuntimeCheck::run)
     }

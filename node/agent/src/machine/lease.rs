@@ -47,7 +47,9 @@ const WARN_EVERY: Duration = Duration::from_secs(1800);
 pub(crate) struct Renewer {
     pub node: String,
     pub connector: Arc<dyn Connector>,
+    /// The time between renewals on a node without fenced pods.
     pub period: Duration,
+    /// Becomes true once the Node is registered with the API server.
     pub registered: watch::Receiver<bool>,
     /// The deadline of each fenced pod.
     pub ledger: Arc<Ledger>,
@@ -55,6 +57,7 @@ pub(crate) struct Renewer {
     /// a watchdog device that resets the machine.
     pub enforcer: Arc<dyn Enforcer>,
     pub heartbeat: Arc<Mutex<Heartbeat>>,
+    /// The states of the daemon's supervised components.
     pub statuses: Statuses,
     pub events: Events,
 }
@@ -69,9 +72,11 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // Wait for the registration, which fails on a clone of another node's disk. A clone must
-        // not renew the original's Lease. But a fenced pod with time left needs a renewal at once.
-        // Skipping the wait is safe then, because a clone has booted, which expires all deadlines.
+        // Renew only once the node is registered. Registration fails on a machine that was cloned
+        // from another node's disk, and such a clone must not renew the original's Lease.
+        //
+        // The wait is skipped if a fenced pod has time left, because that pod needs a renewal at
+        // once. Such a machine cannot be a clone, since booting expires all deadlines.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -82,7 +87,7 @@ impl Renewer {
         let mut failures: u32 = 0;
         let mut period = self.period;
         let mut last_lease = None;
-        let mut warned_at = None;
+        let mut watchdog_warned_at = None;
         loop {
             if let Some(lease) = self.try_renew(&api, last_lease.as_ref(), failures).await {
                 // An API server that is configured with a shorter node grace period lowers the
@@ -98,36 +103,23 @@ impl Renewer {
             } else {
                 failures = failures.saturating_add(1);
             }
-            self.warn_of_watchdog(&mut warned_at);
+            self.warn_of_watchdog(&mut watchdog_warned_at);
             self.heartbeat
                 .lock()
                 .record(failures == 0, std::time::Instant::now());
             let delay = if self.ledger.is_empty() {
                 // There are no fenced pods.
-                pause(period, failures)
+                renewal_delay(period, failures)
             } else if self.ledger.time_left().is_zero() {
-                // All deadlines have passed. Still renew at the shorter period of fenced pods.
-                pause(period, failures).min(self.ledger.settings().period())
+                // All fenced pods are past their deadlines. They can resume after a renewal, so
+                // their shorter period still applies.
+                renewal_delay(period, failures).min(self.ledger.settings().period())
             } else {
-                // A renewal can still save a pod, so the back-off also stops growing at 400 ms.
-                pause(period, failures.min(2)).min(self.ledger.settings().period())
+                // A timely renewal keeps a fenced pod alive, so the back-off stops at 400 ms.
+                renewal_delay(period, failures.min(2)).min(self.ledger.settings().period())
             };
-            // The pause ends early if a fenced pod needs a renewal before it can start.
-            _ = tokio::time::timeout(delay, self.ledger.until_urgent()).await;
-        }
-    }
-
-    /// Emits an Event if the watchdog is unreliable. Fenced pods keep running, because they are no
-    /// less safe than on a node without a watchdog.
-    fn warn_of_watchdog(&self, warned_at: &mut Option<Instant>) {
-        if !self.ledger.is_empty()
-            && warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY)
-            && let Some(warning) = self.enforcer.warning()
-        {
-            tracing::warn!("{warning}");
-            self.events
-                .warn_node(&self.node, "WatchdogUnreliable", warning);
-            *warned_at = Some(Instant::now());
+            // The delay is cut short if a fenced pod needs a renewal before it can start.
+            _ = tokio::time::timeout(delay, self.ledger.until_renewal_is_requested()).await;
         }
     }
 
@@ -137,9 +129,11 @@ impl Renewer {
         // The supervisor reports a stall if this guard is held for too long. That cannot happen
         // merely because a server is slow, since each request has a deadline.
         let _stall_guard = busy();
-        // The enforcer runs only while there are fenced pods. `ensure` starts it if necessary, and
-        // returns the watchdog's timeout, which is zero without a watchdog.
-        let enforcement = if self.ledger.is_empty() {
+        // The enforcer runs only while there are fenced pods. `enforcer_state` is one of:
+        // - `Ok(None)`: there are no fenced pods, so the enforcer is stopped.
+        // - `Ok(Some(timeout))`: the enforcer runs. `timeout` is the watchdog's, or zero.
+        // - `Err(_)`: there are fenced pods, but the enforcer cannot be started.
+        let enforcer_state = if self.ledger.is_empty() {
             self.enforcer.dismiss();
             Ok(None)
         } else {
@@ -151,7 +145,7 @@ impl Renewer {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
         }
-        let renewed = if let Ok(Some(watchdog_timeout)) = enforcement {
+        let renewed = if let Ok(Some(watchdog_timeout)) = enforcer_state {
             let renewal = FencedRenewal {
                 api,
                 node: &self.node,
@@ -169,22 +163,36 @@ impl Renewer {
             renew(api, &self.node, last).await
         };
         // Tell the fenced pods that this attempt is over, and why it failed if it did.
-        let problem = match enforcement {
+        let problem = match enforcer_state {
             Err(error) => {
                 tracing::error!(%error, "fenced pods cannot run");
                 Some(error.to_string())
             }
             Ok(_) => renewed.as_ref().err().map(message),
         };
-        self.ledger.finish(problem);
+        self.ledger.record_attempt(problem);
         renewed
             .inspect_err(|error| tracing::warn!(%error, "lease not renewed"))
             .ok()
     }
+
+    /// Emits an Event if the watchdog is unreliable. Fenced pods keep running, because they are no
+    /// less safe than on a node without a watchdog.
+    fn warn_of_watchdog(&self, watchdog_warned_at: &mut Option<Instant>) {
+        if !self.ledger.is_empty()
+            && watchdog_warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY)
+            && let Some(warning) = self.enforcer.warning()
+        {
+            tracing::warn!("{warning}");
+            self.events
+                .warn_node(&self.node, "WatchdogUnreliable", warning);
+            *watchdog_warned_at = Some(Instant::now());
+        }
+    }
 }
 
 /// The time until the next renewal, after `failures` consecutive failures.
-fn pause(period: Duration, failures: u32) -> Duration {
+fn renewal_delay(period: Duration, failures: u32) -> Duration {
     match failures {
         0 => period,
         _ => RETRY.delay(failures).min(period),
@@ -316,7 +324,7 @@ mod tests {
     #[test]
     fn a_failed_renewal_is_retried_long_before_the_lease_expires() {
         let period = Duration::from_secs(10);
-        // The pause, in milliseconds, doubles with each failure up to the limit of `RETRY`.
+        // The delay, in milliseconds, doubles with each failure up to the limit of `RETRY`.
         for (failures, expected) in [
             (0, 10_000),
             (1, 200),
@@ -326,8 +334,11 @@ mod tests {
             (u32::MAX, 7_000),
         ] {
             let expected = Duration::from_millis(expected);
-            assert_eq!(pause(period, failures), expected, "{failures}");
+            assert_eq!(renewal_delay(period, failures), expected, "{failures}");
         }
-        assert_eq!(pause(Duration::from_secs(1), 9), Duration::from_secs(1));
+        assert_eq!(
+            renewal_delay(Duration::from_secs(1), 9),
+            Duration::from_secs(1)
+        );
     }
 }

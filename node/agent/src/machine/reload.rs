@@ -1,4 +1,5 @@
-//! Watches `registries.yaml` and the directories of image archives, so that changes take effect without a restart.
+//! Watches `registries.yaml` and the directories of image archives, so that changes take effect
+//! without a restart.
 
 use std::convert::Infallible;
 use std::os::fd::OwnedFd;
@@ -14,7 +15,8 @@ use tokio::sync::watch;
 
 use super::gate::OpenOnDrop;
 
-/// The polling interval for changes that inotify misses: a directory that appears later, or the target of a symlink.
+/// The polling interval for changes that inotify misses: a directory that appears later, or the
+/// target of a symlink.
 const PERIOD: Duration = Duration::from_secs(30);
 /// The delay between an event and the reload, because editors save in several steps.
 const DEBOUNCE: Duration = Duration::from_millis(300);
@@ -25,10 +27,10 @@ pub(crate) struct ImageFiles {
     pub node_events: Events,
     pub images: ImageStore,
     /// The path of `registries.yaml`.
-    pub registries: PathBuf,
-    /// The directories of image archives.
-    pub directories: Vec<PathBuf>,
-    /// Becomes true once the archives that were present at start-up are imported. Only pods whose image is missing wait for that.
+    pub registries_path: PathBuf,
+    pub archive_directories: Vec<PathBuf>,
+    /// Becomes true once the archives that were present at start-up are imported. Only pods whose
+    /// image is missing wait for that.
     pub imported: watch::Sender<bool>,
 }
 
@@ -36,19 +38,19 @@ impl ImageFiles {
     pub async fn run(self) -> Infallible {
         // Set `imported` to true even if this task panics, so that no pod waits forever.
         let _gate = OpenOnDrop(self.imported.clone());
-        caravel_host::offload(Box::pin(follow(self))).await
+        caravel_host::offload(Box::pin(watch_files(self))).await
     }
 }
 
 /// Checks the files after each inotify event, and at least every `PERIOD`. An event only wakes the
 /// loop. Changes are detected by comparing the files' sizes and modification times.
-async fn follow(inputs: ImageFiles) -> Infallible {
+async fn watch_files(inputs: ImageFiles) -> Infallible {
     let ImageFiles {
         node,
         node_events,
         images,
-        registries,
-        directories,
+        registries_path,
+        archive_directories,
         imported,
     } = inputs;
     // Without inotify, the loop only polls.
@@ -57,38 +59,39 @@ async fn follow(inputs: ImageFiles) -> Infallible {
     let (mut loaded_version, mut listing_at_last_import) = (None, None);
     // A `Warning` is shown to the administrator until it is dropped.
     let mut registries_warning = None;
-    // Whether `registries.yaml` names a missing file, such as a certificate. If so, it is loaded
-    // again at every check, to notice when that file appears.
-    let mut names_missing_file = false;
+    // If `registries.yaml` names a missing file, such as a certificate, it is loaded again at every
+    // check, to notice when that file appears.
+    let mut should_retry_load = false;
     let mut archive_warnings = Vec::new();
     loop {
         // Step 1: add the watches. This is repeated, because a directory may have appeared.
         if let Some(notifier) = &notifier {
-            let archives = directories.iter().map(PathBuf::as_path);
-            add_watches(notifier, archives.chain(registries.parent()));
+            let archives = archive_directories.iter().map(PathBuf::as_path);
+            add_watches(notifier, archives.chain(registries_path.parent()));
         }
         // Step 2: load `registries.yaml` if it has changed.
-        let current_version = Some(version(&registries));
+        let current_version = Some(version(&registries_path));
         let has_changed = loaded_version != current_version;
-        if has_changed || names_missing_file {
+        if has_changed || should_retry_load {
             if !has_changed {
-                // A retry that fails is the last, so that its error is reported only once.
-                names_missing_file = false;
+                // This is a retry. The `Ok` arm below sets the flag again if the file is still
+                // missing. After an `Err`, the retries stop, so the error is reported only once.
+                should_retry_load = false;
             }
             loaded_version = current_version;
             drop(registries_warning.take());
-            match Registries::load(&registries) {
-                Ok(valid) => {
-                    registries_warning = missing_file_warning(&registries, &valid);
-                    names_missing_file = registries_warning.is_some();
-                    images.set_registries(valid);
+            match Registries::load(&registries_path) {
+                Ok(registries) => {
+                    registries_warning = missing_file_warning(&registries_path, &registries);
+                    should_retry_load = registries_warning.is_some();
+                    images.set_registries(registries);
                 }
                 Err(error) => {
                     let message = format!(
                         "{error}. The previous registries stay in use, but the node will not start with this file."
                     );
                     tracing::error!("{message}");
-                    let remedy = format!("correct {}", registries.display());
+                    let remedy = format!("correct {}", registries_path.display());
                     registries_warning = Some(Warning::problem(&message, remedy));
                     node_events.warn_node(&node, "InvalidRegistries", message);
                 }
@@ -96,12 +99,12 @@ async fn follow(inputs: ImageFiles) -> Infallible {
         }
         // Step 3: import the archives if any has changed. A change of the setting that shares
         // images between nodes counts too, because the import prepares the images for sharing.
-        let current_listing = Some((listing(&directories), images.is_sharing()));
+        let current_listing = Some((listing(&archive_directories), images.is_sharing()));
         if listing_at_last_import != current_listing {
             listing_at_last_import = current_listing;
-            let failed = import(&images, &directories).await;
+            let warnings = import(&images, &archive_directories).await;
             archive_warnings.clear();
-            archive_warnings.extend(failed);
+            archive_warnings.extend(warnings);
             imported.send_replace(true);
         }
         let _ = tokio::time::timeout(PERIOD, next_event(notifier.as_ref())).await;

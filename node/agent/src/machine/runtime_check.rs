@@ -2,6 +2,9 @@
 //!
 //! The check runs a *trial*, which is a throwaway container. A trial runs when the daemon starts,
 //! and after a pod's container has failed to start. A failed trial is repeated until one succeeds.
+//!
+//! A node that has never run a container is NotReady after one failed trial, and any other node
+//! after three in a row. The daemon's supervisor may restart `run`.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -15,6 +18,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::container::handler;
 
+/// The time between a failed trial and the next.
 const RETRY: Duration = Duration::from_secs(10);
 /// The minimum time between a successful trial and the next. Without it, a pod whose container can
 /// never start would cause a trial at each attempt.
@@ -30,8 +34,9 @@ pub(crate) struct RuntimeCheck {
     pub health: watch::Sender<Health>,
     /// Notified when a pod's container fails to start.
     pub start_failed: Arc<Notify>,
-    /// The daemon's start-up waits until this is true. It stays true if `run` is restarted.
-    pub checked: watch::Sender<bool>,
+    /// Set to true after the first trial, or at once if the node has pod sandboxes. It stays true
+    /// if `run` is restarted.
+    pub startup_may_continue: watch::Sender<bool>,
 }
 
 impl RuntimeCheck {
@@ -42,13 +47,13 @@ impl RuntimeCheck {
         let sandboxes = self.runtime.sandboxes().await;
         let has_sandboxes = sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty());
         if has_sandboxes {
-            self.checked.send_replace(true);
+            self.startup_may_continue.send_replace(true);
         }
-        // A node that has run containers tolerates a few failures. `checked` shows that: it is true
-        // if the node has sandboxes, or if `run` was restarted after a trial.
-        let has_run_containers =
-            *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
-        let mut failures_to_not_ready = if has_run_containers {
+        // The flag is true here if the node has sandboxes, or if `run` was restarted after a trial.
+        // Either shows that containers have run, unless the runtime is already reported as down.
+        let has_run_containers = *self.startup_may_continue.borrow()
+            && !self.health.borrow().problems.contains_key(&Part::Runtime);
+        let mut failure_threshold = if has_run_containers {
             FAILURE_THRESHOLD
         } else {
             1
@@ -60,15 +65,15 @@ impl RuntimeCheck {
                 failures += 1;
             } else {
                 failures = 0;
-                failures_to_not_ready = FAILURE_THRESHOLD;
+                failure_threshold = FAILURE_THRESHOLD;
             }
-            let reported = if failures >= failures_to_not_ready {
+            let reported_problem = if failures >= failure_threshold {
                 problem
             } else {
                 None
             };
-            health::report(&self.health, Part::Runtime, reported);
-            self.checked.send_replace(true);
+            health::report(&self.health, Part::Runtime, reported_problem);
+            self.startup_may_continue.send_replace(true);
             // After a success, no trial is needed until a pod's container fails to start.
             if failures == 0 {
                 tokio::time::sleep(COOLDOWN).await;

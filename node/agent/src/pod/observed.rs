@@ -98,7 +98,12 @@ impl Observed {
 
     /// Whether any container may be running.
     pub fn may_be_running(&self) -> bool {
-        !self.starting.is_empty() || self.attempts.values().flatten().any(Attempt::running)
+        !self.starting.is_empty()
+            || self
+                .attempts
+                .values()
+                .flatten()
+                .any(Attempt::may_be_running)
     }
 
     /// Whether no container has started in the pod's current sandbox.
@@ -129,7 +134,7 @@ pub(crate) struct Resize {
     /// Why the node has not admitted the requested resize, if it has not.
     pub pending: Option<Pending>,
     /// The resources that the pod's cgroup enforces, once it has one.
-    pub pod: Option<Resources>,
+    pub pod_cgroup: Option<Resources>,
     /// The pod-level `spec.resources` that the pod's cgroup reflects.
     pub pod_level: Option<ResourceRequirements>,
     /// The resources that each container's cgroup enforces, by container ID.
@@ -200,7 +205,8 @@ impl Attempt {
         self.consecutive_restarts = 0;
     }
 
-    pub fn running(&self) -> bool {
+    /// Whether the state is `Running` or `Creating`.
+    pub fn may_be_running(&self) -> bool {
         self.state.is_running()
     }
 

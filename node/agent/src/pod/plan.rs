@@ -191,7 +191,7 @@ fn remove_old_attempts(name: &str, observed: &Observed, steps: &mut Vec<Step>) {
         return;
     };
     for old in attempts.iter().rev().skip(2) {
-        if !old.running() {
+        if !old.may_be_running() {
             steps.push(Step::Remove {
                 container: name.to_owned(),
                 id: old.id.clone(),
@@ -220,7 +220,7 @@ fn is_hook_due(container: &Container, observed: &Observed, planned: &[Step]) -> 
     if order::post_start(container).is_none() {
         return false;
     }
-    if let Some(last) = observed.last(name).filter(|last| last.running()) {
+    if let Some(last) = observed.last(name).filter(|last| last.may_be_running()) {
         return observed.awaits_hook(&last.id);
     }
     let is_starting = |step: &Step| matches!(step, Step::GetImage { .. } | Step::Start { .. });
@@ -247,7 +247,7 @@ fn plan_container(
     let name = &container.name;
     let attempts = observed.attempts.get(name).map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
-    if let Some(running) = last.filter(|last| last.running()) {
+    if let Some(running) = last.filter(|last| last.may_be_running()) {
         steps.extend(step_for_running(
             pod, spec, container, role, running, observed,
         ));
@@ -386,7 +386,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
     {
         // `RestartAllContainers` spares the attempts that began after it was triggered.
         let is_spared = observed.is_restarting_all && !attempt.superseded;
-        if !attempt.running() || is_spared || observed.stopping.contains_key(&attempt.id) {
+        if !attempt.may_be_running() || is_spared || observed.stopping.contains_key(&attempt.id) {
             continue;
         }
         let after = order::dependents(spec, observed, container);

@@ -69,7 +69,7 @@ fn recover_sandbox(observed: &mut Observed, pod: &Pod, sandbox: &Sandbox) {
         Some(_) => Stage::Ready(()),
         None => Stage::Absent,
     };
-    observed.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
+    observed.resize.pod_cgroup = Some(cpu_and_memory(&sandbox.spec.resources));
     // The previous daemon may have resized the cgroups without updating the status. If the pod may
     // have been resized, all cgroup values are therefore written again.
     let may_be_resized = caravel_pod::resize::may_be_resized(pod);

@@ -46,7 +46,7 @@ fn running<'a>(
 ) -> impl Iterator<Item = (&'a Container, &'a Attempt)> {
     containers(spec).filter_map(|container| {
         let attempt = observed.last(&container.name)?;
-        attempt.running().then_some((container, attempt))
+        attempt.may_be_running().then_some((container, attempt))
     })
 }
 
@@ -104,7 +104,7 @@ pub(super) fn reported(
 /// Whether the cgroups lag behind the allocation: in the settings of the pod's cgroup, in the
 /// pod-level `spec.resources`, or in the resources of a running container.
 pub(super) fn is_in_progress(spec: &PodSpec, observed: &Observed) -> bool {
-    let Some(pod_cgroup) = &observed.resize.pod else {
+    let Some(pod_cgroup) = &observed.resize.pod_cgroup else {
         return false;
     };
     // `qos::pod` computes the cgroup settings that the spec calls for.
@@ -148,7 +148,7 @@ pub(super) fn plan_change(spec: &PodSpec, observed: &Observed) -> Change {
     let running_containers = running(spec, observed)
         .map(|(container, attempt)| (attempt.id.clone(), qos::effective(spec, container)));
     Change {
-        from: observed.resize.pod.clone().unwrap_or_default(),
+        from: observed.resize.pod_cgroup.clone().unwrap_or_default(),
         to: qos::pod(spec),
         pod_level: spec.resources.clone(),
         containers: running_containers.collect(),

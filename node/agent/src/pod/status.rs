@@ -61,14 +61,13 @@ pub(crate) fn status(
                        previous_list: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
         let statuses: Vec<_> = list
-            .map(|(container_spec, role)| {
+            .map(|(container, role)| {
                 container_status(
                     pod,
-                    container_spec,
+                    container,
                     role,
                     observed,
-                    previous_list
-                        .and_then(|all| all.iter().find(|old| old.name == container_spec.name)),
+                    previous_list.and_then(|all| all.iter().find(|old| old.name == container.name)),
                     outcome,
                     now,
                 )
@@ -129,7 +128,7 @@ pub(crate) fn status(
         allocated_resources: Some(to_api_quantities(&requests(spec)))
             .filter(|resources| !resources.is_empty()),
         // Once the pod has a cgroup, report the pod-level resources that the cgroup enforces.
-        resources: match observed.resize.pod {
+        resources: match observed.resize.pod_cgroup {
             Some(_) => observed.resize.pod_level.clone(),
             None => spec.resources.clone(),
         },
@@ -177,7 +176,7 @@ fn condition_inputs(
         .flat_map(|status| status.conditions.iter().flatten())
         .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
     ConditionInputs {
-        phase: outcome,
+        outcome,
         // This field becomes the condition PodReadyToStartContainers. A restarted daemon sets up
         // the volumes again, which must not change that condition for a pod that has already run.
         is_ready_to_start: observed.sandbox.is_ready()
@@ -230,34 +229,35 @@ fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String
     first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
 }
 
-/// Computes the status of the container `spec`. `before` is that container's entry in the pod's
-/// previous status.
+/// Computes the status of one container. `previous` is its entry in the pod's previous status.
 fn container_status(
     pod: &Pod,
-    spec: &Container,
+    container: &Container,
     role: Role,
     observed: &Observed,
-    before: Option<&ContainerStatus>,
+    previous: Option<&ContainerStatus>,
     outcome: Phase,
     now: Timestamp,
 ) -> ContainerStatus {
     let attempts = observed
         .attempts
-        .get(&spec.name)
+        .get(&container.name)
         .map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
     if last.is_none()
-        && let Some(before) = before
+        && let Some(previous) = previous
         && let Some(status) =
-            status_without_attempts(pod, spec, role, observed, before, outcome, now)
+            status_without_attempts(pod, container, role, observed, previous, outcome, now)
     {
         return status;
     }
-    let running = last.filter(|attempt| attempt.running());
-    let (state, last_state) = states(pod, spec, role, observed, attempts, outcome, now);
-    // An init container that runs again after a reboot may have to keep showing as completed.
+    let running = last.filter(|attempt| attempt.may_be_running());
+    let (state, last_state) =
+        state_and_last_state(pod, container, role, observed, attempts, outcome, now);
+    // An init container runs again after a reboot, but the API may forbid it to leave the completed
+    // state. It then keeps its stored status.
     if state.terminated.is_none()
-        && let Some(completed) = final_init_status(pod, spec, role)
+        && let Some(completed) = immutable_init_status(pod, container, role)
     {
         return completed.clone();
     }
@@ -274,25 +274,29 @@ fn container_status(
         running.and_then(|attempt| observed.resize.containers.get(&attempt.id));
     // After a reboot, only the previous status still has the user that an attempt ran as.
     let user = last.and_then(|attempt| {
-        let before = before.filter(|before| before.container_id == Some(container_id(&attempt.id)));
+        let previous =
+            previous.filter(|previous| previous.container_id == Some(container_id(&attempt.id)));
         let read = observed.users.get(&attempt.id).cloned().flatten();
-        read.or_else(|| before?.user.clone())
+        read.or_else(|| previous?.user.clone())
     });
     ContainerStatus {
         user,
         allocated_resources_status: observed
             .devices
-            .get(&spec.name)
+            .get(&container.name)
             .filter(|_| role == Role::Main)
             .cloned(),
-        name: spec.name.clone(),
-        image: last.map_or_else(|| image(spec).to_owned(), |attempt| attempt.image.clone()),
+        name: container.name.clone(),
+        image: last.map_or_else(
+            || image(container).to_owned(),
+            |attempt| attempt.image.clone(),
+        ),
         image_id: last
             .map(|attempt| attempt.image_id.clone())
             .unwrap_or_default(),
         container_id: last.map(|attempt| container_id(&attempt.id)),
         restart_count: i32::try_from(last.map_or_else(
-            || before.map_or(0, |old| old.restart_count.unsigned_abs()),
+            || previous.map_or(0, |old| old.restart_count.unsigned_abs()),
             |attempt| attempt.restart_count,
         ))
         .unwrap_or(i32::MAX),
@@ -300,43 +304,43 @@ fn container_status(
         started: Some(started),
         state: Some(state),
         last_state,
-        allocated_resources: spec
+        allocated_resources: container
             .resources
             .as_ref()
             .and_then(|resources| resources.requests.clone()),
-        resources: Some(resize::reported(spec, enforced_resources)),
-        volume_mounts: mounts(spec),
+        resources: Some(resize::reported(container, enforced_resources)),
+        volume_mounts: mounts(container),
         ..ContainerStatus::default()
     }
 }
 
-/// Derives the status of a container without attempts from its previous status, `before`. The
-/// runtime's records may be gone after a reboot or a cleanup, while the API still has the status.
-/// Returns `None` if the container simply waits to be started.
+/// Derives the status of a container without attempts from its previous status. The runtime's
+/// records may be gone after a reboot or a cleanup, while the API still has the status. Returns
+/// `None` if the container simply waits to be started.
 fn status_without_attempts(
     pod: &Pod,
-    spec: &Container,
+    container: &Container,
     role: Role,
     observed: &Observed,
-    before: &ContainerStatus,
+    previous: &ContainerStatus,
     outcome: Phase,
     now: Timestamp,
 ) -> Option<ContainerStatus> {
-    let ran = before.container_id.is_some();
+    let ran = previous.container_id.is_some();
     // An ephemeral container never runs twice.
     if role == Role::Ephemeral && ran {
-        return Some(vanished_status(before));
+        return Some(vanished_status(previous));
     }
     // In a finished pod, a container that ran or was due to start is shown as terminated.
     if outcome.is_final() {
         let was_due = ran || (role == Role::Main && order::initialized(pod, observed));
         return Some(if was_due {
-            vanished_status(before)
+            vanished_status(previous)
         } else {
-            before.clone()
+            previous.clone()
         });
     }
-    let had_terminated = before
+    let had_terminated = previous
         .state
         .as_ref()
         .is_some_and(|state| state.terminated.is_some());
@@ -344,10 +348,10 @@ fn status_without_attempts(
         return None;
     }
     // A terminated init container keeps its status. Any other container waits to run again.
-    let mut kept = before.clone();
+    let mut kept = previous.clone();
     if role != Role::Init {
         kept.last_state = kept.state.take();
-        kept.state = Some(waiting(pod, spec, observed, None, now));
+        kept.state = Some(waiting(pod, container, observed, None, now));
         kept.ready = false;
         kept.started = Some(false);
     }
@@ -355,9 +359,9 @@ fn status_without_attempts(
 }
 
 /// Computes a container's `state` and `lastState` from its attempts, of which the newest is last.
-fn states(
+fn state_and_last_state(
     pod: &Pod,
-    spec: &Container,
+    container: &Container,
     role: Role,
     observed: &Observed,
     attempts: &[Attempt],
@@ -365,26 +369,27 @@ fn states(
     now: Timestamp,
 ) -> (ApiState, Option<ApiState>) {
     let Some((last, older_attempts)) = attempts.split_last() else {
-        return (waiting(pod, spec, observed, None, now), None);
+        return (waiting(pod, container, observed, None, now), None);
     };
     let second_last_exit = older_attempts.last().and_then(terminated);
     let pod_spec = pod.spec.as_ref();
-    // `must_restart` means that the node restarts the container even if its restart policy forbids
-    // that. The container must then show as waiting: once it has shown as terminated, the API would
-    // reject a status in which it runs again.
+    // The node may force a restart that the restart policy forbids, such as for a new image under
+    // the policy Never. The container must then show as waiting: once it has shown as terminated,
+    // the API would reject a status in which it runs again.
     let exit_code = last.exit().map_or(0, |exit| exit.code);
-    let overrides_policy = last.must_restart
-        && pod_spec.is_some_and(|pod_spec| !should_restart(pod_spec, spec, exit_code));
-    // No container may run while the pod is suspended, so none shows as about to restart, unless
-    // `overrides_policy` requires it.
-    let will_restart = !outcome.is_final()
-        && (observed.suspended.is_none() || overrides_policy)
+    let is_restart_forced = last.must_restart
+        && pod_spec.is_some_and(|pod_spec| !should_restart(pod_spec, container, exit_code));
+    // A *suspended* pod is stopped for now, such as during a node shutdown, and runs again later.
+    // Its containers show as terminated meanwhile, unless their restart is forced.
+    let is_restart_pending = !outcome.is_final()
+        && (observed.suspended.is_none() || is_restart_forced)
         && pod.metadata.deletion_timestamp.is_none()
-        && pod_spec.is_some_and(|pod_spec| phase::restarts(pod_spec, spec, role, last));
+        && pod_spec.is_some_and(|pod_spec| phase::restarts(pod_spec, container, role, last));
     match &last.state {
-        caravel_runtime::ContainerState::Creating => {
-            (waiting(pod, spec, observed, None, now), second_last_exit)
-        }
+        caravel_runtime::ContainerState::Creating => (
+            waiting(pod, container, observed, None, now),
+            second_last_exit,
+        ),
         caravel_runtime::ContainerState::Running(started) => {
             let started_at = Some(time::time(started.started_at));
             let state = ApiState {
@@ -393,24 +398,44 @@ fn states(
             };
             (state, second_last_exit)
         }
-        // The attempt has exited and its restart is pending, so its exit moves to `lastState`.
-        _ if will_restart
-            && (overrides_policy || is_restart_delayed(spec, last, observed, now)) =>
+        // The attempt has exited, and the container waits to restart. The exit moves to
+        // `lastState`.
+        _ if is_restart_pending
+            && (is_restart_forced || is_restart_delayed(container, last, observed, now)) =>
         {
-            let state = waiting(pod, spec, observed, Some(last), now);
+            let state = waiting(pod, container, observed, Some(last), now);
             (state, terminated(last))
         }
-        // The attempt has exited, and the container restarts at once or not at all.
+        // The attempt has exited, and the container restarts at once, after a suspension, or never.
         _ => (terminated(last).unwrap_or_default(), second_last_exit),
     }
 }
 
-/// Returns the stored status of a completed init container, if that status must not change. An init
-/// container runs again after a reboot, but the API lets the status show that only if the pod's
-/// restart policy is Always, or the pod has a `RestartAllContainers` rule.
-fn final_init_status<'a>(
+/// Whether the restart of an exited container is delayed. The causes are a back-off, a restart of
+/// all containers (`superseded`), a problem with the node's Lease, a failed creation, and a failed
+/// pull.
+fn is_restart_delayed(
+    container: &Container,
+    last: &Attempt,
+    observed: &Observed,
+    now: Timestamp,
+) -> bool {
+    backoff::after(container, last).is_some_and(|next| next.waits(now))
+        || last.superseded
+        || observed.lease_problem.is_some()
+        || observed.start_failures.contains_key(&container.name)
+        || matches!(
+            observed.images.get(&container.name),
+            Some(ImageState::Failed { .. })
+        )
+}
+
+/// Returns the stored status of a completed init container, if the API forbids changing it. The API
+/// allows a change only if the pod's restart policy is Always, or the pod has a
+/// `RestartAllContainers` rule.
+fn immutable_init_status<'a>(
     pod: &'a Pod,
-    spec: &Container,
+    container: &Container,
     role: Role,
 ) -> Option<&'a ContainerStatus> {
     let pod_spec = pod.spec.as_ref()?;
@@ -419,15 +444,17 @@ fn final_init_status<'a>(
         return None;
     }
     let statuses = pod.status.as_ref()?.init_container_statuses.as_ref()?;
-    let stored = statuses.iter().find(|status| status.name == spec.name)?;
+    let stored = statuses
+        .iter()
+        .find(|status| status.name == container.name)?;
     let exit_code = stored.state.as_ref()?.terminated.as_ref()?.exit_code;
     (exit_code == 0).then_some(stored)
 }
 
 /// The status of a container that will not be started again, and of which the runtime has no
 /// record.
-fn vanished_status(before: &ContainerStatus) -> ContainerStatus {
-    let mut kept = before.clone();
+fn vanished_status(previous: &ContainerStatus) -> ContainerStatus {
+    let mut kept = previous.clone();
     let state = kept.state.get_or_insert_default();
     state.running = None;
     state.waiting = None;
@@ -444,12 +471,12 @@ fn vanished_status(before: &ContainerStatus) -> ContainerStatus {
     kept
 }
 
-fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
-    let mounts = spec
+fn mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
+    let mounts = container
         .volume_mounts
         .as_ref()
         .filter(|mounts| !mounts.is_empty())?;
-    let one = |mount: &VolumeMount| VolumeMountStatus {
+    let status_of = |mount: &VolumeMount| VolumeMountStatus {
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
         read_only: mount.read_only.filter(|only| *only),
@@ -462,26 +489,7 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
         }),
         volume_status: None,
     };
-    Some(mounts.iter().map(one).collect())
-}
-
-/// Whether the restart of an exited container is delayed. The causes are a back-off, a restart of
-/// all containers (`superseded`), a problem with the node's Lease, a failed creation, and a failed
-/// pull.
-fn is_restart_delayed(
-    spec: &Container,
-    last: &Attempt,
-    observed: &Observed,
-    now: Timestamp,
-) -> bool {
-    backoff::after(spec, last).is_some_and(|next| next.waits(now))
-        || last.superseded
-        || observed.lease_problem.is_some()
-        || observed.start_failures.contains_key(&spec.name)
-        || matches!(
-            observed.images.get(&spec.name),
-            Some(ImageState::Failed { .. })
-        )
+    Some(mounts.iter().map(status_of).collect())
 }
 
 fn terminated(attempt: &Attempt) -> Option<ApiState> {

@@ -107,7 +107,7 @@ fn ready() -> Observed {
 /// Sets the attempts of the container `name`. A running attempt has passed its postStart hook and
 /// its probes.
 fn with(mut observed: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
-    for attempt in attempts.iter().filter(|a| a.running()) {
+    for attempt in attempts.iter().filter(|a| a.may_be_running()) {
         observed.probes.insert(
             attempt.id.clone(),
             Probes {

@@ -73,7 +73,7 @@ impl FencedRenewal<'_> {
         // after this renewal, unless another renewal follows.
         let coverage = Coverage {
             pods: renewal.listed.clone(),
-            seconds: renewal.seconds,
+            seconds: renewal.leader_wait_seconds,
             renewal: now.as_microsecond(),
         };
         let annotations = json!({Coverage::KEY: json!(coverage).to_string()});

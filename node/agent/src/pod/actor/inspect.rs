@@ -14,7 +14,7 @@ use crate::pod::observed::{Attempt, Stage};
 use crate::pod::steps::logs;
 
 /// An attempt that has just been found to have exited.
-struct Exited {
+struct ExitedAttempt {
     /// The container's name in the pod's spec.
     name: String,
     id: String,
@@ -23,13 +23,17 @@ struct Exited {
 }
 
 impl Actor {
-    /// Reads the state of every attempt that was running, and handles those that have exited.
+    /// Reads the state of every attempt that is `Running` or `Creating`, and handles those that
+    /// have exited.
     pub(super) async fn inspect(&mut self) {
         let now = caravel_api::time::now_micro();
         let began = Instant::now();
         let mut exited = Vec::new();
         for (name, attempts) in &mut self.observed.attempts {
-            for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
+            for attempt in attempts
+                .iter_mut()
+                .filter(|attempt| attempt.may_be_running())
+            {
                 // If the call hangs, this guard lets the daemon's task supervisor notice it.
                 let _stall_guard = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
@@ -43,19 +47,19 @@ impl Actor {
                 if !state.is_running() {
                     // This serves as the exit time if the runtime has recorded none.
                     attempt.exit_seen_at = now;
-                    exited.push(Exited {
+                    exited.push(ExitedAttempt {
                         name: name.clone(),
                         id: attempt.id.clone(),
                         restart_count: attempt.restart_count,
-                        succeeded: matches!(&state, ContainerState::Exited(e) if e.code == 0),
+                        succeeded: matches!(&state, ContainerState::Exited(exit) if exit.code == 0),
                     });
                 }
-                // An exit must not be counted twice across a restart of the node daemon. A
-                // container that had exited before the restart has the state `Creating` here.
+                // Count only a change from `Running`. A restarted daemon recovers an attempt that
+                // has already exited as `Creating`, and that exit may have been counted before.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {
-                    count_exit(&self.pod, name, attempt);
+                    count_if_exited(&self.pod, name, attempt);
                 }
             }
         }
@@ -65,6 +69,7 @@ impl Actor {
             metrics::observe(&METRICS.relist_interval, &[], last);
         }
         self.read_users().await;
+        // Refresh the health of the devices that plugins gave to the containers.
         self.observed.devices = self.executors.sandboxes.devices().health(self.uid());
         // If the containers share a PID namespace, the sandbox's PID 1 may have died together with
         // them. Marking the sandbox as absent makes the actor check the sandbox again before it
@@ -88,24 +93,24 @@ impl Actor {
     }
 
     /// Stops the attempt's probes, and reads its termination message.
-    fn record_exited_attempt(&mut self, exited: Exited) {
-        let Exited {
+    fn record_exited_attempt(&mut self, exited: ExitedAttempt) {
+        let ExitedAttempt {
             name,
             id,
             restart_count,
             succeeded,
         } = exited;
         self.stop_probes(&id);
-        let file = self
+        let message_path = self
             .node
             .paths
             .message_path(&self.pod, &name, restart_count);
-        let log = self.node.paths.log_path(&self.pod, &name, restart_count);
-        let falls_back = self.container(&name).is_some_and(|container| {
+        let log_path = self.node.paths.log_path(&self.pod, &name, restart_count);
+        let falls_back_to_logs = self.container(&name).is_some_and(|container| {
             container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
         });
         let message = caravel_host::blocking(|| {
-            logs::termination_message(&file, &log, falls_back && !succeeded)
+            logs::termination_message(&message_path, &log_path, falls_back_to_logs && !succeeded)
         });
         if let Some(attempt) = self
             .observed
@@ -121,7 +126,8 @@ impl Actor {
         self.reported_backoffs.remove(&name);
     }
 
-    /// Reads the user of each container's latest attempt from the runtime, once for each attempt.
+    /// Records the UID and GIDs that each container's latest attempt runs as. They are read from
+    /// the runtime only once for each attempt.
     async fn read_users(&mut self) {
         let latest = self
             .observed
@@ -177,8 +183,8 @@ fn container_user(user: caravel_runtime::User) -> ContainerUser {
     }
 }
 
-/// Counts the attempt's exit in the metrics. Does nothing if it is still running.
-pub(super) fn count_exit(pod: &Pod, container: &str, attempt: &Attempt) {
+/// Counts the attempt's exit in the metrics.
+pub(super) fn count_if_exited(pod: &Pod, container: &str, attempt: &Attempt) {
     if let Some(exit) = attempt.exit() {
         let kind = metrics::container_type(pod, container);
         let labels = [kind, &exit.code.to_string(), attempt.reason(&exit)];

@@ -71,7 +71,7 @@ impl Actor {
     fn running_target_id(&self, target: &str) -> Result<String, TargetNotRunning> {
         let attempts = self.observed.attempts.get(target);
         match attempts.and_then(|attempts| attempts.last()) {
-            Some(last) if last.running() => Ok(last.id.clone()),
+            Some(last) if last.may_be_running() => Ok(last.id.clone()),
             _ => Err(TargetNotRunning(target.to_owned())),
         }
     }
@@ -169,7 +169,7 @@ impl Actor {
     /// volume has gone stale.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
         let last = self.observed.last(&holder.name);
-        let is_running = last.is_some_and(|last| last.id == holder.id && last.running());
+        let is_running = last.is_some_and(|last| last.id == holder.id && last.may_be_running());
         if !is_running {
             return;
         }
@@ -275,7 +275,7 @@ impl Actor {
     fn sandbox_created(&mut self, created: CreatedSandbox) {
         self.observed.sandbox = Stage::Ready(());
         (self.observed.ip, self.observed.second_ip) = (created.ip, created.second_ip);
-        self.observed.resize.pod = Some(created.resources);
+        self.observed.resize.pod_cgroup = Some(created.resources);
         self.observed.resize.pod_level = self
             .pod
             .spec
@@ -480,7 +480,7 @@ impl Actor {
                     &METRICS.started_containers_errors,
                     &[kind, "RunContainerError"],
                 );
-                super::inspect::count_exit(&self.pod, &name, &attempt);
+                super::inspect::count_if_exited(&self.pod, &name, &attempt);
                 self.observed
                     .attempts
                     .entry(name)

@@ -75,7 +75,7 @@ impl Actor {
                 if self
                     .observed
                     .last(name)
-                    .is_some_and(|last| last.id == id && last.running())
+                    .is_some_and(|last| last.id == id && last.may_be_running())
                 {
                     self.begin_probes(name, id);
                 }
@@ -103,7 +103,7 @@ impl Actor {
             .iter()
             .flat_map(|(name, list)| {
                 list.iter()
-                    .filter(|attempt| attempt.running())
+                    .filter(|attempt| attempt.may_be_running())
                     .map(move |attempt| (name.clone(), attempt.id.clone()))
             })
             .collect();
@@ -184,7 +184,7 @@ impl Actor {
     pub(super) fn record_verdict(&mut self, verdict: &Verdict) {
         let Some((name, _)) = self.observed.attempts.iter().find(|(_, list)| {
             list.iter()
-                .any(|attempt| attempt.id == verdict.id && attempt.running())
+                .any(|attempt| attempt.id == verdict.id && attempt.may_be_running())
         }) else {
             return;
         };

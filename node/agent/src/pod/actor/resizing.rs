@@ -79,9 +79,9 @@ impl Actor {
                 "Pod resize completed",
             );
         }
-        // Remember the values that the cgroups have now. `pod` has the settings of the pod's
-        // cgroup, and `pod_level` has the pod's own `spec.resources`.
-        state.pod = Some(change.to);
+        // Remember the values that the cgroups have now. `pod_level` has the pod's own
+        // `spec.resources`.
+        state.pod_cgroup = Some(change.to);
         state.pod_level = change.pod_level;
         let containers = change.containers.into_iter();
         state.containers = containers

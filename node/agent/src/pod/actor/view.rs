@@ -59,7 +59,7 @@ impl Actor {
             let are_containers_removed = self.observed.cleaned;
             let view = ContainerView {
                 id: (!are_containers_removed).then(|| latest.id.clone()),
-                running: latest.running(),
+                running: latest.may_be_running(),
                 ..self.logs_only_view(name, latest.restart_count)
             };
             views.insert(name.clone(), view);

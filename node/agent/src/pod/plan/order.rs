@@ -113,7 +113,7 @@ fn is_complete(spec: &PodSpec, container: &Container, observed: &Observed) -> bo
     };
     if is_sidecar(container) {
         // The startup probe (`started`) and the postStart hook must have succeeded.
-        last.running()
+        last.may_be_running()
             && observed
                 .probes
                 .get(&last.id)
@@ -138,7 +138,7 @@ pub(crate) fn dependents(spec: &PodSpec, observed: &Observed, name: &str) -> Vec
     from_here
         .filter_map(|(later, _)| observed.attempts.get(&later.name))
         .flatten()
-        .filter(|attempt| attempt.running())
+        .filter(|attempt| attempt.may_be_running())
         .map(|attempt| attempt.id.clone())
         .collect()
 }

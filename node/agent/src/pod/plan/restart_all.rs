@@ -53,7 +53,7 @@ pub(crate) fn observe(pod: &Pod, observed: &mut Observed, now: Timestamp) {
                 if was_restarting || began_before_trigger(attempt, triggered_at) {
                     attempt.superseded = true;
                 }
-                if attempt.superseded && attempt.running() {
+                if attempt.superseded && attempt.may_be_running() {
                     must_wait = true;
                 }
             }

@@ -12,7 +12,8 @@ use crate::pod::termination::DISRUPTION_REASON;
 
 /// The inputs from which the conditions are computed.
 pub(crate) struct ConditionInputs {
-    pub phase: Phase,
+    /// The phase that the pod is heading for.
+    pub outcome: Phase,
     /// Whether the sandbox and the volumes are ready.
     pub is_ready_to_start: bool,
     pub incomplete_init_containers: Vec<String>,
@@ -71,7 +72,7 @@ pub(crate) fn conditions(
     previous: Option<&PodStatus>,
     now: Timestamp,
 ) -> Vec<PodCondition> {
-    let containers_ready = match inputs.phase {
+    let containers_ready = match inputs.outcome {
         Phase::Succeeded => false_because("PodCompleted", String::new()),
         Phase::Failed => false_because("PodFailed", String::new()),
         _ if inputs.unready.is_empty() => TRUE,
@@ -88,7 +89,7 @@ pub(crate) fn conditions(
         reason: None,
         message: None,
     };
-    let initialized = match inputs.phase {
+    let initialized = match inputs.outcome {
         Phase::Succeeded => Verdict {
             reason: Some("PodCompleted"),
             ..TRUE

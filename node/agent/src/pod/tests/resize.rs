@@ -56,7 +56,7 @@ fn started(attempt: Attempt) -> Observed {
     let spec = sized("1", "1Gi").spec.unwrap();
     let mut observed = with(ready(), "main", vec![attempt]);
     // `qos::pod` computes the settings of the pod's cgroup.
-    observed.resize.pod = Some(qos::pod(&spec));
+    observed.resize.pod_cgroup = Some(qos::pod(&spec));
     let resources = spec.containers[0].resources.clone().unwrap();
     observed
         .resize
@@ -80,7 +80,7 @@ fn a_resize_restarts_only_where_the_policy_says_so() {
     // Once the container has stopped, the pod's cgroup is resized, and then the container starts.
     let mut stopped = started(first_run_stopped_for_restart());
     assert_eq!(next_steps(&larger, &stopped), "resize");
-    stopped.resize.pod = larger.spec.as_ref().map(qos::pod);
+    stopped.resize.pod_cgroup = larger.spec.as_ref().map(qos::pod);
     // The numbers are the restart count and the number of consecutive restarts.
     assert_eq!(next_steps(&larger, &stopped), "start main 1/1");
 }
@@ -122,7 +122,7 @@ fn a_container_without_a_limit_inherits_the_pod_level_limit() {
         .resize
         .containers
         .insert(FIRST_RUN_ID.into(), resources);
-    observed.resize.pod = Some(change.to);
+    observed.resize.pod_cgroup = Some(change.to);
     observed.resize.pod_level = change.pod_level;
     assert_eq!(next_steps(&with_pod_limit("2"), &observed), "");
     assert_eq!(next_steps(&with_pod_limit("3"), &observed), "resize");
