@@ -7,10 +7,10 @@
 //!
 //! 1. `save_and_check` saves a snapshot, unless the volume is unchanged since a backup. It then
 //!    checks the repository, and repairs it if necessary.
-//! 2. If the repository was full, `remove_old` makes room, and step 1 is repeated.
+//! 2. If the repository was full, `remove_old_snapshots` makes room, and step 1 is repeated.
 //! 3. If step 1 failed and the repository was damaged, step 1 is repeated with every file read.
-//! 4. `remove_old` applies the retention policy. It removes no backup unless a check has shown that
-//!    a remaining backup has all its data.
+//! 4. `remove_old_snapshots` applies the retention policy. It removes no backup unless a check has
+//!    shown that a remaining backup has all its data.
 
 use std::time::Duration;
 
@@ -38,12 +38,13 @@ pub(crate) struct Settings {
     pub has_backups: bool,
     /// The part of the repository's data that the check also reads back and verifies.
     pub read_data: Option<Subset>,
-    pub saves_all_files: bool,
+    /// Forces a new backup that reads every file, because the last backup cannot be trusted.
+    pub reads_all_files: bool,
 }
 
-/// Which files restic reads when it saves a snapshot.
+/// The files that restic reads when it saves a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Files {
+enum FilesToRead {
     Changed,
     All,
 }
@@ -55,12 +56,13 @@ struct Run<'a> {
     /// The repository's snapshots, newest first.
     snapshots: Vec<Snapshot>,
     /// The result of the last check, or `None` if the repository has changed since.
-    health: Option<Health>,
-    /// The IDs of the snapshots that this run saved and then found to lack data.
-    rejected: Vec<String>,
+    last_check: Option<Health>,
+    /// The snapshots that this run saved and then found to lack data. These are short IDs:
+    /// `Backup::id` is the same as `Snapshot::short_id`.
+    incomplete_ids: Vec<String>,
     has_saved: bool,
-    /// Whether any check of this run has found damage, even if it was repaired.
-    was_damaged: bool,
+    /// This stays true even if the damage was repaired.
+    any_check_found_damage: bool,
     warnings: Vec<String>,
 }
 
@@ -78,13 +80,13 @@ pub(crate) fn run(
         restic,
         settings,
         snapshots: snapshots?,
-        health: None,
-        rejected: Vec::new(),
+        last_check: None,
+        incomplete_ids: Vec::new(),
         has_saved: false,
-        was_damaged: false,
+        any_check_found_damage: false,
         warnings: Vec::new(),
     };
-    if run.settings.has_backups && run.newest().is_none() {
+    if run.settings.has_backups && run.newest_backup().is_none() {
         run.warn("the repository was empty: this volume's earlier backups are lost");
     }
     let backup = run.back_up(survey?)?;
@@ -93,6 +95,7 @@ pub(crate) fn run(
         Outcome::Saved {
             backup,
             warning,
+            // This tells the leader that the repository has all of the backup's data.
             checked: true,
         }
     } else {
@@ -104,14 +107,14 @@ impl Run<'_> {
     fn back_up(&mut self, survey: Survey) -> Result<Backup, JobError> {
         let is_out_of_space =
             |result: &Result<_, JobError>| result.as_ref().is_err_and(JobError::is_full);
-        let files = match self.settings.saves_all_files {
-            true => Files::All,
-            false => Files::Changed,
+        let files = match self.settings.reads_all_files {
+            true => FilesToRead::All,
+            false => FilesToRead::Changed,
         };
         let mut result = self.save_and_check(survey, files);
         // If the repository is full, remove old backups and try once more.
         if is_out_of_space(&result) {
-            let has_made_room = self.remove_old(&result).unwrap_or(false);
+            let has_made_room = self.remove_old_snapshots(&result).unwrap_or(false);
             if !has_made_room {
                 return result;
             }
@@ -120,28 +123,29 @@ impl Run<'_> {
         // A damaged repository can make the backup fail, because restic does not upload unchanged
         // files again even if their data is lost. Reading every file uploads that data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
-        let has_found_damage = self.health.is_some() && self.was_damaged;
-        if may_lack_data && !is_out_of_space(&result) && has_found_damage {
-            result = self.save_and_check(capture::survey(self.context)?, Files::All);
+        let is_checked_and_was_damaged = self.last_check.is_some() && self.any_check_found_damage;
+        if may_lack_data && !is_out_of_space(&result) && is_checked_and_was_damaged {
+            result = self.save_and_check(capture::survey(self.context)?, FilesToRead::All);
         }
-        if self.health.is_some_and(|health| !health.is_intact) {
+        if self.last_check.is_some_and(|health| !health.is_intact) {
             self.warn("the repository has lost data, so some earlier backups cannot be restored");
-        } else if self.was_damaged {
+        } else if self.any_check_found_damage {
             self.warn("the repository was damaged, and has been repaired");
         }
-        if let Err(error) = self.remove_old(&result) {
+        if let Err(error) = self.remove_old_snapshots(&result) {
             self.warn(format!("old backups were not removed: {error}"));
         }
         result
     }
 
     /// Returns a complete backup of the volume. A backup with the survey's fingerprint is reused.
-    fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
+    fn save_and_check(&mut self, survey: Survey, files: FilesToRead) -> Result<Backup, JobError> {
         let restic = self.restic;
-        self.health = None;
+        self.last_check = None;
+        // The last argument lists the snapshots to ignore, here none.
         let existing = snapshot::with_fingerprint(&self.snapshots, survey.fingerprint(), &[]);
         // The volume has not changed since that backup, so only the check is needed.
-        if let (Some(backup), Files::Changed) = (existing, files) {
+        if let (Some(backup), FilesToRead::Changed) = (existing, files) {
             let read_data = self.settings.read_data.take();
             self.record_check(check_and_repair(restic, read_data)?);
             return self.require_data(backup);
@@ -165,11 +169,11 @@ impl Run<'_> {
         } else {
             None
         };
-        let (checked, listed) = in_parallel(
+        let (check_result, list_result) = in_parallel(
             || check_and_repair(restic, read_data),
             || restic.snapshots(),
         );
-        let (health, snapshots) = match (checked, listed) {
+        let (health, snapshots) = match (check_result, list_result) {
             (Ok(health), Ok(snapshots)) => (health, snapshots),
             // Damage is reported even if the save failed too. Otherwise the save's error wins.
             (Err(error), _) if error.is_damage() => return Err(error),
@@ -190,16 +194,16 @@ impl Run<'_> {
         let id = backup.id.clone();
         let result = self.require_data(backup);
         if matches!(result, Err(JobError::Incomplete)) {
-            self.rejected.push(id);
+            self.incomplete_ids.push(id);
         }
         result
     }
 
     /// Saves a snapshot, and returns the fingerprint of the state that was saved.
-    fn save(&mut self, survey: Survey, files: Files) -> Result<String, JobError> {
+    fn save(&mut self, survey: Survey, files: FilesToRead) -> Result<String, JobError> {
         let parent = match files {
-            Files::Changed => self.newest(),
-            Files::All => None,
+            FilesToRead::Changed => self.newest_backup(),
+            FilesToRead::All => None,
         };
         let max_pause = self.settings.max_pause;
         let captured = capture::save(self.context, self.restic, survey, parent, max_pause)?;
@@ -211,38 +215,42 @@ impl Run<'_> {
     }
 
     fn record_check(&mut self, health: Health) {
-        self.was_damaged |= health.was_repaired || !health.is_intact;
-        self.health = Some(health);
+        self.any_check_found_damage |= health.was_repaired || !health.is_intact;
+        self.last_check = Some(health);
     }
 
     /// Returns `backup` if the repository has all of its data, and fails otherwise.
     fn require_data(&self, backup: Backup) -> Result<Backup, JobError> {
-        let is_intact = self.health.is_some_and(|health| health.is_intact);
+        let is_intact = self.last_check.is_some_and(|health| health.is_intact);
         if is_intact || self.restic.has_all_blobs(&backup.id)? {
             return Ok(backup);
         }
         Err(JobError::Incomplete)
     }
 
-    /// Applies the retention policy, even after a failed backup. Returns whether it removed a
-    /// snapshot.
-    fn remove_old(&mut self, result: &Result<Backup, JobError>) -> Result<bool, JobError> {
+    /// Removes the expired backups, the obsolete drafts, and this run's incomplete snapshots.
+    /// `result` is this run's backup, which may have failed. Returns whether a snapshot was
+    /// removed.
+    fn remove_old_snapshots(
+        &mut self,
+        result: &Result<Backup, JobError>,
+    ) -> Result<bool, JobError> {
         // Remove nothing from a repository that was not checked after its last change.
-        let Some(health) = self.health else {
+        let Some(health) = self.last_check else {
             return Ok(false);
         };
-        let rejected = std::mem::take(&mut self.rejected);
+        let incomplete_ids = std::mem::take(&mut self.incomplete_ids);
         self.snapshots
-            .retain(|snapshot| !rejected.contains(&snapshot.short_id));
-        // Old backups may be removed only if a restorable one remains, so find that one.
-        let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
+            .retain(|snapshot| !incomplete_ids.contains(&snapshot.short_id));
+        // Step 1: find a restorable backup. Old backups may be removed only if that one remains.
+        let restorable = match (result, self.newest_backup().and_then(Snapshot::backup)) {
             // This run's backup has passed `require_data`.
             (Ok(backup), _) => Some(backup.clone()),
             // This run has failed, so the newest existing backup is tested instead.
             (Err(_), Some(newest)) => match self.require_data(newest) {
                 // It lacks data too, so remove only this run's own incomplete snapshots.
-                Err(JobError::Incomplete) if !rejected.is_empty() => {
-                    let ids = Vec::from_iter(rejected.iter().map(String::as_str));
+                Err(JobError::Incomplete) if !incomplete_ids.is_empty() => {
+                    let ids = Vec::from_iter(incomplete_ids.iter().map(String::as_str));
                     self.restic.forget(&ids)?;
                     return Ok(true);
                 }
@@ -251,6 +259,7 @@ impl Run<'_> {
             },
             (Err(_), None) => None,
         };
+        // Step 2: select the snapshots that the retention policy no longer keeps.
         let volume = &self.context.volume.name;
         let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
         // Always keep the restorable backup. If a clock was set back, that backup may look old
@@ -261,11 +270,12 @@ impl Run<'_> {
         // After a successful run, a few drafts can wait for the next removal (see `MAX_DRAFTS`).
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
         let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_intact;
-        if can_wait && result.is_ok() && rejected.is_empty() {
+        if can_wait && result.is_ok() && incomplete_ids.is_empty() {
             return Ok(false);
         }
+        // Step 3: remove them, together with the incomplete snapshots.
         let ids = expired.iter().map(|snapshot| snapshot.short_id.as_str());
-        let ids = Vec::from_iter(ids.chain(rejected.iter().map(String::as_str)));
+        let ids = Vec::from_iter(ids.chain(incomplete_ids.iter().map(String::as_str)));
         self.context.control.set_progress("removing old backups");
         if result.as_ref().is_err_and(JobError::is_full) {
             // This runs even without IDs, because it also frees the data of interrupted commands.
@@ -276,8 +286,7 @@ impl Run<'_> {
         Ok(!ids.is_empty())
     }
 
-    /// The volume's newest backup.
-    fn newest(&self) -> Option<&Snapshot> {
+    fn newest_backup(&self) -> Option<&Snapshot> {
         snapshot::newest(&self.snapshots, &self.context.volume.name)
     }
 

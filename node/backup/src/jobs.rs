@@ -131,7 +131,7 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
                 max_pause: *max_pause,
                 has_backups: *has_backups,
                 read_data: *read_data,
-                saves_all_files: *saves_all_files,
+                reads_all_files: *saves_all_files,
             };
             backup::run(context, &Restic::new(context, repository)?, settings)
         }

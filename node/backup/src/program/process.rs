@@ -1,5 +1,6 @@
-//! A running restic or tar, with its own PID namespace and its own cgroup. Dropping the [`Process`]
-//! kills the program.
+//! Runs restic or tar, the *program*, in its own PID namespace and its own cgroup. PID 1 of the
+//! namespace is a small *init process*, which starts the program. Dropping the [`Process`] kills
+//! both.
 //!
 //! A process that is blocked on a hung file system may survive SIGKILL. The backup job then
 //! continues without waiting for that process to exit.
@@ -15,13 +16,15 @@ use crate::context::{Context, Node};
 use crate::error::{JobError, io};
 use crate::spawn;
 
-/// The hidden subcommand that runs [`crate::program::init::main`], the init process of the PID
-/// namespace.
+/// The hidden subcommand that runs the init process, [`crate::program::init::main`].
 pub const COMMAND: &str = "backup-init";
-/// The environment variable that names the cgroup to join.
+/// The environment variable that tells the init process which cgroup to join.
 pub(crate) const CGROUP_VARIABLE: &str = "CARAVEL_CGROUP";
-/// The environment variable that gives the program a low PID, whereas all others get high ones. It
-/// is set for `restic unlock`, which would keep a stale lock that names its own PID.
+/// The environment variable that tells the init process to give the program a low PID.
+///
+/// restic counts a lock as stale only if the PID in it is not running. Each run has a new PID
+/// namespace, so PIDs repeat. Ordinary runs therefore get a high PID, and `restic unlock` a low
+/// one, so that it never takes itself for a lock's owner.
 pub(crate) const LOW_PID_VARIABLE: &str = "CARAVEL_LOW_PID";
 /// The init process uses a shell's exit codes: 127 for a missing program, and 128 plus the signal's
 /// number for a killed program.
@@ -31,7 +34,7 @@ pub(crate) const EXIT_SIGNAL_BASE: i32 = 128;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many unkillable processes of one program may remain for one volume. At this number, the
 /// program is no longer started for that volume.
-const MAX_BLOCKED: usize = 8;
+const MAX_UNKILLABLE: usize = 8;
 
 pub(crate) struct Process {
     /// Always `Some`, except during `drop`.
@@ -55,6 +58,8 @@ pub(crate) fn memory_limit() -> Option<u64> {
 }
 
 impl Process {
+    /// Spawns `command`, which runs the init process. `program` is a name such as `restic`, for the
+    /// cgroup and for messages.
     pub fn start(
         context: &Context<'_>,
         program: &str,
@@ -62,7 +67,7 @@ impl Process {
     ) -> Result<Self, JobError> {
         let parent = cgroups(context.node);
         let prefix = format!("{program}-{:.200}-", context.volume.name.replace('/', "-"));
-        if count_running(&parent, &prefix) >= MAX_BLOCKED {
+        if count_running(&parent, &prefix) >= MAX_UNKILLABLE {
             return Err(JobError::Blocked(program.to_owned()));
         }
         let suffix: u32 = caravel_host::random::value();
@@ -77,8 +82,8 @@ impl Process {
 
         // `unshare` applies the new PID namespace to this thread's next child, which becomes its
         // PID 1.
-        let original = std::fs::File::open("/proc/thread-self/ns/pid");
-        let original = original.map_err(io("open the PID namespace"))?;
+        let own_namespace = std::fs::File::open("/proc/thread-self/ns/pid");
+        let own_namespace = own_namespace.map_err(io("open the PID namespace"))?;
         unshare(CloneFlags::CLONE_NEWPID).map_err(io("create a PID namespace"))?;
         // Store the child before `setns` can fail, so that dropping `process` kills it.
         let spawned = match command.spawn() {
@@ -88,7 +93,7 @@ impl Process {
             }
             Err(error) => Err(error),
         };
-        setns(original, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
+        setns(own_namespace, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
         spawned.map_err(io("start a program"))?;
         Ok(process)
     }
@@ -101,7 +106,7 @@ impl Process {
     pub fn counters(&self) -> Option<(u64, u64)> {
         let pids = Hierarchy::detect().processes(&self.cgroup);
         pids.into_iter()
-            .filter_map(counters)
+            .filter_map(bytes_read_and_written)
             .reduce(|sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 }
@@ -157,7 +162,7 @@ fn count_running(parent: &str, prefix: &str) -> usize {
         .count()
 }
 
-fn counters(pid: i32) -> Option<(u64, u64)> {
+fn bytes_read_and_written(pid: i32) -> Option<(u64, u64)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     let counter = |name: &str| {
         text.lines()

@@ -9,6 +9,18 @@
 //! 3. If a view is impossible, the paused pass uploads the changes while the pods are paused.
 //!
 //! If the pods are writing but have changed little, the live pass is skipped.
+//!
+//! A view is impossible if the node lacks FUSE, if the volume has a subvolume or too many files to
+//! index, or if copying the changes fails or takes too much time or space (see [`ViewError`]).
+//!
+//! A file's ctime is set when a write begins, so each point in time gets a margin of 10 s:
+//!
+//! ```text
+//!  90   changed_since   a staged pass that builds on the last backup copies the changes from here
+//! 100   captured_at     the last backup captured the volume
+//! 490   recent_since    the volume is *idle* if no file has changed from here on
+//! 500                   the survey begins
+//! ```
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -46,7 +58,8 @@ pub(crate) struct Survey {
     /// The start of the survey minus [`MAX_WRITE_SECONDS`], in Unix seconds. A write to a file that
     /// has changed since this time may still be in progress.
     recent_since: i64,
-    /// The volume's totals (`scan`) and, if it could be built, an `index` of each file's metadata.
+    /// The volume's size and fingerprint (`scan`), and each file's metadata (`index`). The index is
+    /// an error if it could not be built.
     state: IndexedScan,
     /// The metadata that restic cannot preserve.
     losses: Losses,
@@ -64,6 +77,7 @@ pub(crate) struct Captured {
     pub warning: Option<String>,
 }
 
+/// Scans the volume's metadata, without pausing its pods.
 pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     let source = context.volume_directory()?;
     context.control.set_progress("scanning for changes");
@@ -108,7 +122,7 @@ pub(crate) fn save(
         total_pause: Cell::default(),
     };
     let mut warnings = survey.losses.warnings(|| restic.version())?;
-    let draft = match passes.start_with_staged_pass(&survey.state, parent)? {
+    let draft = match passes.try_staged_pass_alone(&survey.state, parent)? {
         Some(draft) => draft,
         None => passes.start_with_live_pass(survey.state, parent, &mut warnings)?,
     };
@@ -120,6 +134,7 @@ pub(crate) fn save(
     })
 }
 
+/// Fails if the volume's sparse files have more holes than [`EXTRA_HOLE_BYTES`] allows.
 fn check_holes(context: &Context<'_>, scan: &Scan) -> Result<(), JobError> {
     if scan.holes > context.volume.capacity.saturating_add(EXTRA_HOLE_BYTES) {
         return Err(JobError::Sparse(scan.holes));
@@ -132,6 +147,8 @@ struct ConsistentDraft {
     id: String,
     /// The size and the fingerprint of the volume as the draft contains it.
     scan: Scan,
+    /// The view from which `tag_as_backup` can save the draft again, if it cannot tag it. After a
+    /// live or a paused pass, the view has no copied files, because only its metadata is read.
     view: Option<Arc<View>>,
 }
 
@@ -140,7 +157,8 @@ struct ParentSnapshot<'a> {
     id: &'a str,
     /// The files that have changed at or after this time, in Unix seconds, must be copied.
     changed_since: i64,
-    /// Whether the snapshot may have read those files in the middle of a write.
+    /// Whether the snapshot may have read those files in the middle of a write. If so, the staged
+    /// pass updates their ctimes, so that restic reads them again.
     may_be_torn: bool,
 }
 
@@ -158,7 +176,7 @@ struct Passes<'a> {
 impl Passes<'_> {
     /// Runs a staged pass without a live pass before it. Returns `None` if a live pass must come
     /// first.
-    fn start_with_staged_pass(
+    fn try_staged_pass_alone(
         &self,
         state: &IndexedScan,
         parent: Option<&Snapshot>,
@@ -203,20 +221,20 @@ impl Passes<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<ConsistentDraft, JobError> {
         let IndexedScan {
-            scan: before,
+            scan: scan_before,
             index: index_before,
         } = surveyed;
         let parent_id = parent.map(|parent| parent.short_id.as_str());
         let live_draft =
             self.restic
                 .backup(Mount::ReadOnly(&self.source), parent_id, DRAFT, |done| {
-                    self.report_progress(done, before.bytes);
+                    self.report_progress(done, scan_before.bytes);
                     Ok(())
                 })?;
         let after = self.scan_and_index(index_before.ok().as_ref())?;
         // The draft is consistent if no write was in progress at the survey, and none came later.
-        let was_idle = before.latest_ctime < self.recent_since;
-        if was_idle && after.scan.fingerprint == before.fingerprint {
+        let was_idle = scan_before.latest_ctime < self.recent_since;
+        if was_idle && after.scan.fingerprint == scan_before.fingerprint {
             return self.accept_draft(live_draft, after);
         }
 
@@ -255,7 +273,7 @@ impl Passes<'_> {
         } = self;
         // The spool stores the copied files. Opening it or FUSE can fail, so do both before the
         // pods are paused.
-        let connection = Connection::open()?;
+        let fuse_connection = Connection::open()?;
         let mut spool = Spool::new(
             source.parent().unwrap_or(source),
             &*context.node.disk_reserve,
@@ -272,14 +290,14 @@ impl Passes<'_> {
         };
         // Give up copying well before `max_pause`, so that another pass can follow. Exceeding
         // `max_pause` would fail the whole backup.
-        let budget = self.max_pause * 3 / 4;
+        let copy_time_limit = self.max_pause * 3 / 4;
         let staged = view::stage(
             source,
             context.control,
             previous_index,
             &selection,
             &mut spool,
-            budget,
+            copy_time_limit,
         );
         // Resume the pods and count the pause, even if the copying has failed.
         let elapsed = pause.elapsed()?;
@@ -292,7 +310,7 @@ impl Passes<'_> {
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
         Ok(ConsistentDraft {
-            id: self.upload(connection, &view, parent.id, DRAFT, scan.bytes)?,
+            id: self.upload_view(fuse_connection, &view, parent.id, DRAFT, scan.bytes)?,
             scan,
             view: Some(view),
         })
@@ -302,7 +320,7 @@ impl Passes<'_> {
     fn paused_pass(
         &self,
         previous_index: Option<&Index>,
-        parent: &str,
+        parent_id: &str,
     ) -> Result<ConsistentDraft, JobError> {
         let Self {
             context, source, ..
@@ -328,7 +346,7 @@ impl Passes<'_> {
         let abort_if_overdue = |_| pause.elapsed().map(drop);
         let draft = self.restic.backup(
             Mount::ReadOnly(source),
-            Some(parent),
+            Some(parent_id),
             DRAFT,
             abort_if_overdue,
         )?;
@@ -379,42 +397,47 @@ impl Passes<'_> {
         // Use the fallback, unless FUSE is not available.
         match Connection::open() {
             Ok(connection) => self
-                .upload(connection, view, &draft.id, &tags, *bytes)
+                .upload_view(connection, view, &draft.id, &tags, *bytes)
                 .map(drop),
             Err(_) => restic_tag(),
         }
     }
 
     /// Backs up the view through FUSE, and returns the snapshot's ID.
-    fn upload(
+    fn upload_view(
         &self,
         connection: Connection,
         view: &Arc<View>,
-        parent: &str,
+        parent_id: &str,
         tags: &str,
         bytes: u64,
     ) -> Result<String, JobError> {
         let mount = connection.serve(view)?;
-        let draft =
-            self.restic
-                .backup(Mount::Detached(mount.as_fd()), Some(parent), tags, |done| {
-                    self.report_progress(done, bytes);
-                    Ok(view.check()?)
-                });
+        let draft = self.restic.backup(
+            Mount::Detached(mount.as_fd()),
+            Some(parent_id),
+            tags,
+            |done| {
+                self.report_progress(done, bytes);
+                Ok(view.check()?)
+            },
+        );
         // Check the view first, because its error explains why restic has failed.
         view.check()?;
         let draft = draft?;
         require_complete(draft)
     }
 
-    /// The extended attributes of unchanged files are taken from `previous_index`.
+    /// Scans the volume. The extended attributes of unchanged files are taken from
+    /// `previous_index`.
     fn scan_and_index(&self, previous_index: Option<&Index>) -> Result<IndexedScan, JobError> {
         view::scan_and_index(&self.source, self.context.control, previous_index, |_| {
             Ok(None)
         })
     }
 
-    /// Accepts a draft that is known to contain the volume in `state`.
+    /// Accepts the draft of a live or a paused pass, which is known to contain the volume in
+    /// `state`.
     fn accept_draft(&self, draft: Draft, state: IndexedScan) -> Result<ConsistentDraft, JobError> {
         let id = require_complete(draft)?;
         let view = match state.index {
