@@ -145,7 +145,7 @@ async fn serve(
         Some(deadline) => {
             let sent = Box::pin(timeout_at(deadline, call.send(admission, head, body))).await;
             match sent {
-                Ok(Ok(response)) => Ok(response.map(|body| body::until(body, deadline))),
+                Ok(Ok(response)) => Ok(response.map(|body| body::with_deadline(body, deadline))),
                 Ok(Err(page)) => Err(page),
                 Err(_elapsed) => Err(TIMED_OUT),
             }

@@ -56,22 +56,23 @@ impl Backlog {
         }
     }
 
-    /// Charges for a body until [`Self::release`], because it may arrive before anything reads it.
-    pub fn hold(&mut self, length: Option<u64>) -> Result<(), Full> {
+    /// Charges for a body until [`Self::release_advance_charge`], because the body may arrive
+    /// before anything reads it.
+    pub fn charge_in_advance(&mut self, length: Option<u64>) -> Result<(), Full> {
         if length != Some(0) {
             self.unread = Some(self.charge(length)?);
         }
         Ok(())
     }
 
-    /// Releases the charge of [`Self::hold`].
-    pub fn release(&mut self) {
+    /// Releases the charge of [`Self::charge_in_advance`].
+    pub fn release_advance_charge(&mut self) {
         self.unread = None;
     }
 
     /// Returns `data` with the charge attached. `rest` is the remaining length of the body, if
     /// known.
-    pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
+    pub fn charge_frame(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
         // This frame was parsed from the source's read buffer, which now counts as empty.
         self.source.note_parsed();
         let unwritten_length = rest.map(|rest| rest.saturating_add(data.len() as u64));

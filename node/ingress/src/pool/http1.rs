@@ -88,7 +88,7 @@ fn mark_upload(request: &mut Request<Body>) -> Option<Arc<()>> {
         return None;
     }
     let mark = Arc::new(());
-    *request.body_mut() = body::holding(std::mem::take(request.body_mut()), mark.clone());
+    *request.body_mut() = body::with_guard(std::mem::take(request.body_mut()), mark.clone());
     Some(mark)
 }
 

@@ -119,7 +119,7 @@ impl Connections {
         let stream = Arc::new(stream);
         // `take_request` leaves a copy in `request` if the request is safe to repeat.
         let sent = sender.try_send_request(
-            take_request(request)?.map(|body| body::holding(body, stream.clone())),
+            take_request(request)?.map(|body| body::with_guard(body, stream.clone())),
         );
         let response = sent.await.map_err(|mut error| {
             // Without a copy, the request can be retried only if hyper has not sent it.

@@ -92,11 +92,11 @@ impl Call<'_> {
         context.informational.begin(&head);
         // `progress` records the last activity of both bodies, for the idle timeout.
         let progress = connection.track(route.timeout);
-        let limits = |bytes, backlog| Limits {
-            bytes,
+        let limits = |remaining_bytes, memory| Limits {
+            remaining_bytes,
             timeout: route.timeout,
             progress: progress.clone(),
-            backlog,
+            memory,
             is_request: false,
         };
         if !body.is_end_stream() {

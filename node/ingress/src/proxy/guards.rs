@@ -84,7 +84,7 @@ pub(super) fn reserve(
     // Charge for the body now, because its data may arrive before anything reads it.
     let mut backlog = Backlog::new(&account, connection_account, head.version);
     backlog
-        .hold(body.size_hint().upper())
+        .charge_in_advance(body.size_hint().upper())
         .map_err(|_| over_limit_page)?;
     Ok(Admission {
         account,

@@ -63,7 +63,8 @@ pub(super) fn find<'a>(
     // `interpretations` may match a rule with stricter access restrictions.
     let interpretations = path::other_readings(&path);
     // If no frontend serves the host, the Ingresses do.
-    let Some(frontend) = shared_ports::frontend(state, connection.port, request.host) else {
+    let Some(frontend) = shared_ports::gateway_frontend(state, connection.port, request.host)
+    else {
         if matches!(connection.handshake, Some(Handshake::Gateway(..))) {
             return Err(MISDIRECTED);
         }

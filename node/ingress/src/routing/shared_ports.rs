@@ -1,9 +1,14 @@
 //! Decides whether a host is served by a Gateway or by the Ingresses, when both share ports 80 and
 //! 443 (ADR 81). This module does no I/O.
 //!
-//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for, and the earliest claim
-//! gets the host. A [`Frontend`] is one port of a Gateway. Even if that port is shared, the
-//! frontend also has a node port to itself.
+//! A [`Frontend`] is one port of a Gateway. It always has a node port to itself, such as 30443, and
+//! may also *share* port 80 or 443 with the Ingresses.
+//!
+//! An Ingress, a Gateway or a route *claims* a hostname, a wildcard, or any host if it names none.
+//! On a shared port, `SharedPorts::owner` gives each host to one claim. Its main rules are:
+//!
+//! - A claim that names the host, or a wildcard for it, beats a claim to any host.
+//! - Otherwise the earlier claim wins. A Gateway wins a tie, except in the Ingress's namespace.
 
 use std::sync::{Arc, LazyLock};
 
@@ -13,36 +18,43 @@ use caravel_ingress_rules::shared_ports::Owner;
 use crate::routing::gateway::{Frontend, frontends};
 use crate::source::state::State;
 
-/// Returns the Gateway's port that serves `host`, or `None` for the Ingresses. `port` is the port
-/// that accepted the connection, and `host` is its SNI or the request's host, in lower case.
-pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'a Arc<Frontend>> {
+/// Returns the frontend that serves `host`, or `None` if the Ingresses serve it. `local_port` is
+/// the port that accepted the connection, and `host` is its SNI or the request's host, in lower
+/// case.
+pub(crate) fn gateway_frontend<'a>(
+    state: &'a State,
+    local_port: u16,
+    host: &str,
+) -> Option<&'a Arc<Frontend>> {
     let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
     // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of that
     // port, so other namespaces' traffic must not pass through the port.
-    let owner_of_node_port = state.gateways.ports.get(&port);
-    if owner_of_node_port.is_some() || !shared.is_in_use() {
-        return owner_of_node_port;
+    let node_port_frontend = state.gateways.ports.get(&local_port);
+    if node_port_frontend.is_some() || !shared.is_in_use() {
+        return node_port_frontend;
     }
-    // Find the Gateway that shares `port`. Frontends are stored by node port. A Gateway whose
-    // config was refused has a node port, but no frontend.
-    let node_port = shared.node_port(port);
-    let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
+    // Find the Gateway that shares `local_port`. `sharing_node_port` is `None` if there is no such
+    // Gateway. `sharing_frontend` is also `None` if that Gateway's config was refused.
+    let sharing_node_port = shared.node_port(local_port);
+    let sharing_frontend =
+        sharing_node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
     match shared.owner(ingresses, host) {
         Owner::Ingress => None,
         // An unclaimed host goes to the Gateway if one of its listeners matches.
-        Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
-        Owner::Gateway(_) if gateway.is_some() => gateway,
+        Owner::Nobody => sharing_frontend.filter(|frontend| frontend.port.listener(host).is_some()),
+        Owner::Gateway(_) if sharing_frontend.is_some() => sharing_frontend,
         Owner::Gateway(claim) => {
-            // The host's Gateway has no frontend on this port, so the request is refused. The
-            // exception is a port that no Gateway shares. There, the Ingresses may serve the host
-            // if they are in the claim's namespace, or if the claim is to any host.
+            // A Gateway owns the host, but has no frontend on this port. For example, it shares
+            // only port 443, and the request came to port 80. If no Gateway shares this port, the
+            // Ingresses get the request, unless the Gateway has named the host and the Ingress is
+            // in another namespace. In all other cases, the request is refused.
             let is_same_namespace = ingresses.namespace_of(host) == Some(&claim.source.namespace);
             let is_left_to_ingresses =
-                node_port.is_none() && (claim.is_hostless || is_same_namespace);
+                sharing_node_port.is_none() && (claim.is_hostless || is_same_namespace);
             if is_left_to_ingresses {
                 None
             } else {
-                closed(port)
+                refusing_frontend(local_port)
             }
         }
     }
@@ -50,17 +62,20 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
 
 /// Returns a placeholder frontend without routes and certificates, which refuses every request. It
 /// is used for a host that belongs to a Gateway, so that no Ingress serves that host.
-fn closed(port: u16) -> Option<&'static Arc<Frontend>> {
-    static CLOSED: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
+fn refusing_frontend(port: u16) -> Option<&'static Arc<Frontend>> {
+    static REFUSING: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
         frontends(Gateway {
-            ports: vec![any_host(80, Mode::Http), any_host(443, Mode::Https)],
+            ports: vec![
+                port_for_any_host(80, Mode::Http),
+                port_for_any_host(443, Mode::Https),
+            ],
             ..Gateway::default()
         })
     });
-    CLOSED.iter().find(|closed| closed.port.port == port)
+    REFUSING.iter().find(|frontend| frontend.port.port == port)
 }
 
-fn any_host(port: u16, mode: Mode) -> Port {
+fn port_for_any_host(port: u16, mode: Mode) -> Port {
     Port {
         port,
         node_port: port,
@@ -80,33 +95,33 @@ mod tests {
 
     use super::*;
 
-    /// Ranks, in the syntax of the claims annotation, relative to the Gateway's revision 812.
+    /// The times at which the Ingress may have made its claim, compared with the Gateway's claims
+    /// at revision 812. `r811` is how the claims annotation writes revision 811.
     const EARLIER: &str = "r811";
     const TIED: &str = "r812";
     const LATER: &str = "r813";
-    /// A creation time, which precedes every revision.
-    const BY_AGE: &str = "t1767225600";
+    /// A creation time instead of a revision, which counts as earlier than every revision.
+    const BY_CREATION_TIME: &str = "t1767225600";
 
-    /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
+    /// Returns a state with an Ingress in `namespace` that has claimed `host`, and a Gateway in the
+    /// namespace `own` that shares port 443, but not port 80.
     ///
-    /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, `*.idle.test`, and any
-    /// host. `*.idle.test` is marked as *yielding*: it loses to every Ingress that names a matching
-    /// host.
-    ///
-    /// `rank` says when the Ingress claimed `host`.
-    fn state(namespace: &str, host: &str, rank: &str) -> State {
+    /// The Gateway's claims come from `shared.json`: `a.test`, `*.wild.test`, `*.idle.test` and any
+    /// host, all at revision 812. `*.idle.test` is marked as *yielding*: it loses to every Ingress
+    /// that names a matching host, even to a later one.
+    fn state(namespace: &str, host: &str, claimed_at: &str) -> State {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
-        // In the annotation, `x1` means that the rank applies to one claim.
+        // The annotation's format is `TIMExCOUNT`, and this Ingress has one claim.
         let ingress = json!({
-            "metadata": {"namespace": namespace, "name": "web", "annotations": {"caravel.io/ingress-claims": format!("{rank}x1")}},
+            "metadata": {"namespace": namespace, "name": "web", "annotations": {"caravel.io/ingress-claims": format!("{claimed_at}x1")}},
             "spec": {"ingressClassName": "caravel", "rules": [{"host": host, "http": {"paths": paths}}]},
         });
         let mut state = State::default();
         state.routes.table = Table::build([&from_value(ingress).unwrap()]);
         let mut ports = frontends(Gateway {
             uid: "gateway".to_owned(),
-            ports: vec![any_host(443, Mode::Https)],
+            ports: vec![port_for_any_host(443, Mode::Https)],
             ..Gateway::default()
         });
         state.gateways.ports = Arc::new([(30443, ports.remove(0))].into());
@@ -119,9 +134,10 @@ mod tests {
         state
     }
 
-    /// Describes who serves `host` on port 80, on port 443, and on the node port.
+    /// Describes who serves `host` on port 80, on port 443, and on the node port 30443. "closed"
+    /// means that the request is refused.
     fn served(state: &State, host: &str) -> String {
-        let name = |port| match frontend(state, port, host) {
+        let name = |port| match gateway_frontend(state, port, host) {
             None => "ingress",
             Some(frontend) if frontend.uid.is_empty() => "closed",
             Some(_) => "gateway",
@@ -133,17 +149,18 @@ mod tests {
     fn a_host_on_a_shared_port_stays_with_the_earlier_claim() {
         #[rustfmt::skip] // a table
         let cases = [
-            // Columns: the Ingress's namespace, host and rank, the request's host, and who serves
-            // it on each of the three ports.
-            // The earlier claim wins. The Gateway does not use port 80, which is then closed.
+            // Columns: the Ingress's namespace, its host, and the time of its claim; the request's
+            // host; and who serves the request on ports 80, 443 and 30443.
+            //
+            // The earlier claim wins. If the Gateway wins, port 80 is closed.
             ("other", "a.test", EARLIER, "a.test", "ingress ingress gateway"),
-            ("other", "a.test", BY_AGE, "a.test", "ingress ingress gateway"),
+            ("other", "a.test", BY_CREATION_TIME, "a.test", "ingress ingress gateway"),
             ("other", "a.test", TIED, "a.test", "closed gateway gateway"),
             ("other", "a.test", LATER, "a.test", "closed gateway gateway"),
             // In the Gateway's namespace, an Ingress wins a tie, and keeps port 80 if it loses.
             ("own", "a.test", TIED, "a.test", "ingress ingress gateway"),
             ("own", "a.test", LATER, "a.test", "ingress gateway gateway"),
-            // Wildcards compete by rank too, except for the Gateway's `*.idle.test`.
+            // Wildcards compete by time too, except for the Gateway's `*.idle.test`.
             ("other", "*.test", EARLIER, "a.test", "ingress ingress gateway"),
             ("other", "*.test", LATER, "a.test", "closed gateway gateway"),
             ("other", "a.b.wild.test", LATER, "a.b.wild.test", "closed gateway gateway"),
@@ -152,7 +169,7 @@ mod tests {
             // A claim that names the host beats a claim to any host, which is written "".
             ("other", "b.test", LATER, "b.test", "ingress ingress gateway"),
             ("other", "", EARLIER, "a.test", "closed gateway gateway"),
-            // Against a claim to any host or `*.idle.test`, a hostless Ingress competes by rank.
+            // Against a claim to any host or `*.idle.test`, a hostless Ingress competes by time.
             ("other", "", EARLIER, "b.test", "ingress ingress gateway"),
             ("other", "", EARLIER, "", "ingress ingress gateway"),
             ("other", "", EARLIER, "b.idle.test", "ingress ingress gateway"),
@@ -162,12 +179,12 @@ mod tests {
             // The Gateway's claim to any host does not close port 80.
             ("other", "", LATER, "b.test", "ingress gateway gateway"),
         ];
-        for (namespace, ingress_host, rank, host, expected) in cases {
-            let mut state = state(namespace, ingress_host, rank);
+        for (namespace, ingress_host, claimed_at, host, expected) in cases {
+            let mut state = state(namespace, ingress_host, claimed_at);
             assert_eq!(
                 served(&state, host),
                 expected,
-                "{namespace} {ingress_host} {rank}"
+                "{namespace} {ingress_host} {claimed_at}"
             );
             // Without the Gateway's claims, the shared ports belong to the Ingresses.
             state.shared_ports.set("config", None);
@@ -185,7 +202,7 @@ mod tests {
             let record = from_value(json!({"hosts": {"": 0}})).unwrap();
             let source = ObjectName::new("own", "HTTPRoute/web");
             state.shared_ports.set("route", Some((source, record)));
-            assert_eq!(frontend(&state, 443, "b.test").is_some(), expected);
+            assert_eq!(gateway_frontend(&state, 443, "b.test").is_some(), expected);
         }
     }
 
@@ -194,6 +211,8 @@ mod tests {
         let mut state = state("own", "a.test", LATER);
         // A Gateway whose config is refused has no ports, but its claims remain.
         state.gateways.ports = Arc::default();
-        assert!(frontend(&state, 443, "a.test").is_some_and(|closed| closed.port.is_tls()));
+        assert!(
+            gateway_frontend(&state, 443, "a.test").is_some_and(|frontend| frontend.port.is_tls())
+        );
     }
 }

@@ -116,7 +116,7 @@ fn choose(
     ingress_tls: &Arc<ServerConfig>,
 ) -> Option<Handling> {
     let (state, certificates) = (connection.state()?, &connection.shared.certificates);
-    let Some(frontend) = shared_ports::frontend(&state, connection.port, host) else {
+    let Some(frontend) = shared_ports::gateway_frontend(&state, connection.port, host) else {
         return choose_for_ingress(connection, &state, host, ingress_tls);
     };
     // A Gateway serves the host, so the mode of its listener decides. The two closures are lazy,

@@ -2,11 +2,13 @@
 //! connects to a Unix socket, and gets one report within `LOAD_PERIOD`, or at once if:
 //!
 //! - requests wait for a Service that is scaled to zero,
+//! - a Service comes into use,
 //! - traffic rises sharply, or
 //! - a pod becomes *busy*, which means that it has had open requests for a second.
 //!
-//! The load of a Service port is sampled once per `TICK`, but only while the port has had recent
-//! requests. An idle proxy therefore samples nothing.
+//! A Service port is sampled once per `TICK`, but only while it has had recent requests. An idle
+//! proxy therefore samples nothing. A Service is *in use* if it can scale to zero, and one of its
+//! ports is being sampled. Reporting it keeps it from being scaled to zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,67 +31,44 @@ use crate::telemetry::load::{Load, Loads};
 const RATE_MARGIN: f64 = 2.5;
 const CONCURRENCY_MARGIN: f64 = 1.5;
 
-/// A Service port that is being sampled.
-struct Sampled {
-    /// The port's counters, which the requests update.
-    load: Arc<Load>,
-    /// Detects a sharp rise in the requests per tick.
-    rate_detector: Detector,
-    /// Detects a sharp rise in the requests in flight.
-    concurrency_detector: Detector,
-    /// The number of consecutive ticks without a new or an open request.
-    idle_ticks: usize,
-    /// The result of `is_in_use` at the previous tick.
-    was_in_use: bool,
-}
-
-impl Sampled {
-    /// Takes one sample, and returns whether the port's traffic has risen sharply.
-    fn sample_and_detect_rise(&mut self) -> bool {
-        let new_requests = self.load.requests.swap(0, SeqCst);
-        let open_requests = self.load.open.load(SeqCst);
-        if new_requests + open_requests == 0 {
-            self.idle_ticks += 1;
-        } else {
-            self.idle_ticks = 0;
+/// Serves the Unix socket for load reports. A new proxy process that replaces this one takes over
+/// the socket's path. Never returns.
+pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, open_by_worker: Vec<OpenRequests>) {
+    let listener = crate::telemetry::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reporter = Reporter {
+        open_by_worker,
+        ..Reporter::default()
+    };
+    // `waiting_daemon` is the connection that waits for a report, if there is one.
+    let mut waiting_daemon = None;
+    let mut report_deadline = Instant::now();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => {
+                    waiting_daemon = Some(stream);
+                    report_deadline = Instant::now() + LOAD_PERIOD;
+                }
+                Err(_) => sleep(TICK).await,
+            },
+            () = loads.changed.notified() => reporter.start_sampling(&loads),
+            _ = ticks.tick(), if !reporter.ports.is_empty() => reporter.tick(),
+            () = sleep_until(report_deadline), if waiting_daemon.is_some() => reporter.must_report = true,
         }
-        let rate_rise = self.rate_detector.observe(new_requests as f64, RATE_MARGIN);
-        let concurrency_rise = self
-            .concurrency_detector
-            .observe(open_requests as f64, CONCURRENCY_MARGIN);
-        rate_rise.is_some() || concurrency_rise.is_some()
-    }
-
-    /// Whether to report the Service as in use, so that it is not scaled to zero. Every sampled
-    /// port has had recent requests, so only the Service's ability to scale to zero is checked.
-    ///
-    /// A port stays sampled for longer than one metrics scrape interval after its last request.
-    /// Otherwise a late scrape could show that request, and scale the Service up from zero again.
-    fn is_in_use(&self) -> bool {
-        self.load.pods.borrow().scales_to_zero
-    }
-
-    /// Returns whether to keep sampling the port. If not, it clears `is_sampled`, so that the next
-    /// request sets that flag again and adds the port to `newly_active_ports`.
-    fn keep_or_retire(&self) -> bool {
-        if self.idle_ticks < REMEMBERED_TICKS {
-            return true;
+        if reporter.must_report
+            && let Some(stream) = waiting_daemon.take()
+        {
+            reporter.send(stream).await;
         }
-        self.load.is_sampled.store(false, SeqCst);
-        // A request that came just before the flag was cleared has not added the port, so check.
-        let has_new_request = self.load.requests.load(SeqCst) > 0;
-        if !has_new_request {
-            return false;
-        }
-        // If the request came just after, it has added the port anew, and this entry is dropped.
-        let was_registered_again = self.load.is_sampled.swap(true, SeqCst);
-        !was_registered_again
     }
 }
 
 #[derive(Default)]
 struct Reporter {
-    sampled: Vec<Sampled>,
+    /// The Service ports that have had recent requests.
+    ports: Vec<SampledPort>,
     /// The Services whose traffic has risen sharply since the last report.
     risen: BTreeSet<ObjectName>,
     /// Each worker thread's open requests, by pod.
@@ -105,28 +84,30 @@ impl Reporter {
     fn start_sampling(&mut self, loads: &Loads) {
         self.must_report |= loads.has_new_waiter.swap(false, SeqCst);
         let started = std::mem::take(&mut *loads.newly_active_ports.lock());
-        self.sampled.extend(started.into_iter().map(|load| Sampled {
-            load,
-            rate_detector: Detector::default(),
-            concurrency_detector: Detector::default(),
-            idle_ticks: 0,
-            was_in_use: false,
-        }));
+        self.ports
+            .extend(started.into_iter().map(|load| SampledPort {
+                load,
+                rate_detector: Detector::default(),
+                concurrency_detector: Detector::default(),
+                idle_ticks: 0,
+                could_scale_to_zero: false,
+            }));
     }
 
-    /// Takes one sample of each port, and sets `must_report` if the daemon must learn of it at once.
+    /// Samples each port, and sets `must_report` if the daemon must learn of a change at once.
     fn tick(&mut self) {
-        for sampled in &mut self.sampled {
-            let has_risen = sampled.sample_and_detect_rise();
+        for port in &mut self.ports {
+            let has_risen = port.sample_and_detect_rise();
             if has_risen && self.risen.len() < MAX_ITEMS {
-                let is_first_rise = self.risen.insert(sampled.load.service.clone());
+                let is_first_rise = self.risen.insert(port.load.service.clone());
                 self.must_report |= is_first_rise;
             }
-            let is_in_use = sampled.is_in_use();
-            self.must_report |= is_in_use && !sampled.was_in_use;
-            sampled.was_in_use = is_in_use;
+            let can_scale_to_zero = port.can_scale_to_zero();
+            // Report at once if the Service has just come into use.
+            self.must_report |= can_scale_to_zero && !port.could_scale_to_zero;
+            port.could_scale_to_zero = can_scale_to_zero;
         }
-        self.sampled.retain(Sampled::keep_or_retire);
+        self.ports.retain(SampledPort::keep_or_retire);
         let busy = busy_pods(&self.open_by_worker);
         self.must_report |= busy.iter().any(|pod| !self.reported_busy.contains(pod));
     }
@@ -134,9 +115,9 @@ impl Reporter {
     fn report(&self) -> traffic::Load {
         // Map each Service that is in use to whether a request waits for any of its ports.
         let mut services = BTreeMap::<&ObjectName, bool>::new();
-        for sampled in self.sampled.iter().filter(|sampled| sampled.is_in_use()) {
-            let is_waiting = services.entry(&sampled.load.service).or_default();
-            *is_waiting |= sampled.load.waiting.load(SeqCst) > 0;
+        for port in self.ports.iter().filter(|port| port.can_scale_to_zero()) {
+            let is_waiting = services.entry(&port.load.service).or_default();
+            *is_waiting |= port.load.waiting.load(SeqCst) > 0;
         }
         // Interleave the namespaces, so that each is represented if the list is truncated. For
         // example, `a/x, a/y, b/z` get the ranks 1, 2, 1, and are sorted as `a/x, b/z, a/y`.
@@ -170,37 +151,62 @@ impl Reporter {
     }
 }
 
-/// Serves the Unix socket for load reports. A new proxy process that replaces this one takes over
-/// the socket's path. Never returns.
-pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, open_by_worker: Vec<OpenRequests>) {
-    let listener = crate::telemetry::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut reporter = Reporter {
-        open_by_worker,
-        ..Reporter::default()
-    };
-    // `daemon` is the connection that waits for a report, and `due` is the deadline of that report.
-    let mut daemon = None;
-    let mut due = Instant::now();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => {
-                    daemon = Some(stream);
-                    due = Instant::now() + LOAD_PERIOD;
-                }
-                Err(_) => sleep(TICK).await,
-            },
-            () = loads.changed.notified() => reporter.start_sampling(&loads),
-            _ = ticks.tick(), if !reporter.sampled.is_empty() => reporter.tick(),
-            () = sleep_until(due), if daemon.is_some() => reporter.must_report = true,
+/// A Service port that is being sampled.
+struct SampledPort {
+    /// The port's counters, which the requests update.
+    load: Arc<Load>,
+    /// Detects a sharp rise in the requests per tick.
+    rate_detector: Detector,
+    /// Detects a sharp rise in the requests in flight.
+    concurrency_detector: Detector,
+    /// The number of consecutive ticks without a new or an open request.
+    idle_ticks: usize,
+    /// The result of `can_scale_to_zero` at the previous tick, or false before the first tick.
+    could_scale_to_zero: bool,
+}
+
+impl SampledPort {
+    /// Takes one sample, and returns whether the port's traffic has risen sharply.
+    fn sample_and_detect_rise(&mut self) -> bool {
+        let new_requests = self.load.requests.swap(0, SeqCst);
+        let open_requests = self.load.open.load(SeqCst);
+        if new_requests + open_requests == 0 {
+            self.idle_ticks += 1;
+        } else {
+            self.idle_ticks = 0;
         }
-        if reporter.must_report
-            && let Some(stream) = daemon.take()
-        {
-            reporter.send(stream).await;
+        let rate_rise = self.rate_detector.observe(new_requests as f64, RATE_MARGIN);
+        let concurrency_rise = self
+            .concurrency_detector
+            .observe(open_requests as f64, CONCURRENCY_MARGIN);
+        rate_rise.is_some() || concurrency_rise.is_some()
+    }
+
+    /// Whether the port's Service can scale to zero.
+    fn can_scale_to_zero(&self) -> bool {
+        self.load.pods.borrow().scales_to_zero
+    }
+
+    /// Returns whether to keep sampling the port. If not, it clears `is_sampled`, so that the next
+    /// request sets that flag again and adds the port to `Loads::newly_active_ports`.
+    ///
+    /// A port stays sampled for longer than one metrics scrape interval after its last request.
+    /// Otherwise a late scrape could show that request, and scale the Service up from zero again.
+    fn keep_or_retire(&self) -> bool {
+        if self.idle_ticks < REMEMBERED_TICKS {
+            return true;
         }
+        self.load.is_sampled.store(false, SeqCst);
+        // A request may race with the line above. One that came before the flag was cleared has not
+        // added the port to `newly_active_ports`, so this entry must be kept.
+        let has_new_request = self.load.requests.load(SeqCst) > 0;
+        if !has_new_request {
+            return false;
+        }
+        // A request that came after the flag was cleared has set it again, and has added the port
+        // to `newly_active_ports`. This entry would then be a duplicate.
+        let was_registered_again = self.load.is_sampled.swap(true, SeqCst);
+        !was_registered_again
     }
 }
 
@@ -232,7 +238,7 @@ mod tests {
         drop(request);
         (0..REMEMBERED_TICKS).for_each(|_| reporter.tick());
         assert_eq!(reporter.report().in_use, []);
-        assert!(reporter.sampled.is_empty());
+        assert!(reporter.ports.is_empty());
         // A new request starts it again.
         drop(loads.open(&sleeper));
         reporter.start_sampling(&loads);
