@@ -1,10 +1,13 @@
 //! Tests of which logs a node keeps in its archive, for how long, and for which namespace.
 //!
 //! `Node::new` takes the archive's size limit, and `Node::open` simulates a restart of the daemon.
-//! Times are in seconds, and archived logs expire after an hour.
+//! Times are in seconds, and archived logs expire after an hour. `namespace` takes a name, a UID
+//! and a resource version. `Node::kept_pods` counts the pods that have a directory in the archive.
 
 use std::fs;
 use std::path::Path;
+
+use caravel_log_search::wire::Namespace;
 
 use crate::PodRecord;
 use crate::testing::{HOUR, Node, at, namespace};
@@ -19,7 +22,8 @@ fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_e
     node.write(&pod, "main/0.log.20260101-000000.0", &[(1, "rotated")]);
     node.write(&pod, "main/0.log", &[(2, "crashed")]);
     node.write(&pod, "main/1.log", &[(3, "running")]);
-    // Archive the container's run 0 at second 10. Deleting the pod archives the rest.
+    // Archive the container's first run, `0.log`, at second 10. Deleting the pod an hour after the
+    // start archives the second run.
     node.archive.keep_run("web", "main", 0, at(10));
     assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
     node.delete_pod(&pod, HOUR);
@@ -86,58 +90,95 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
     assert_eq!(node.kept_pods(), 0);
 }
 
+/// The resource versions of the namespace `shop` before and after it is deleted and created again.
+/// `Node::start_pod` gives each pod the version 10, which is between them.
+const OLD_REVISION: u64 = 1;
+const NEW_REVISION: u64 = 20;
+
+fn old_shop() -> Namespace {
+    namespace("shop", "old", OLD_REVISION)
+}
+
+/// The namespace `shop` after it was created again, at second 5.
+fn new_shop() -> Namespace {
+    Namespace {
+        created: at(5),
+        ..namespace("shop", "new", NEW_REVISION)
+    }
+}
+
+/// *Binds* each pod that belongs to `current`, by storing that namespace's UID in the pod's record.
+/// Deletes the logs that are bound to another UID, and returns the pods whose namespace is unknown.
+fn reconcile(node: &Node, current: &Namespace) -> Vec<PodRecord> {
+    let pods = node.archive.pods_of("shop");
+    node.archive.reconcile(&pods, Some(current))
+}
+
+fn reconcile_after_namespace_deletion(node: &Node) {
+    let pods = node.archive.pods_of("shop");
+    node.archive.reconcile(&pods, None);
+}
+
+fn report_pod_deleted(node: &Node, pod: &PodRecord) {
+    node.archive.bind(&pod.uid, None);
+}
+
 #[test]
-fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
+fn a_recreated_namespace_gets_no_logs_of_a_pod_that_is_bound_to_the_old_one() {
     let node = Node::new(MIB);
-    // `reconcile` *binds* each pod's record to the `current` namespace, by storing that namespace's
-    // UID in it. It deletes the logs that are bound to another UID, and returns the records whose
-    // namespace it cannot tell.
-    let reconcile = |current| {
-        let pods = node.archive.pods_of("shop");
-        node.archive.reconcile(&pods, current)
-    };
-    // The arguments are a name, a UID and a resource version. `start_pod` uses the version 10.
-    let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
-    // Three pods start in the old namespace. The first reconcile binds the pods `bound` and
-    // `static`, but not the pod `unbound`, which starts after it.
-    let bound = node.start_pod("shop", "bound");
+    let pod = node.start_pod("shop", "bound");
+    assert_eq!(reconcile(&node, &old_shop()), []);
+    node.write(&pod, "main/0.log", &[(1, "archived")]);
+    node.delete_pod(&pod, 2);
+    assert_eq!(node.search(&old_shop(), ""), ["archived"]);
+
+    assert!(node.search(&new_shop(), "").is_empty());
+    assert_eq!(reconcile(&node, &new_shop()), []);
+    assert_eq!(node.kept_pods(), 0);
+}
+
+#[test]
+fn a_recreated_namespace_gets_no_logs_of_a_pod_that_was_never_bound() {
+    let node = Node::new(MIB);
+    let pod = node.start_pod("shop", "unbound");
+    node.write(&pod, "main/0.log", &[(1, "archived")]);
+    node.delete_pod(&pod, 2);
+    assert_eq!(node.search(&old_shop(), ""), ["archived"]);
+
+    assert!(node.search(&new_shop(), "").is_empty());
+    // The namespace has changed since the pod was last seen. It may have been created again or
+    // merely edited, so the caller must check whether the pod still exists.
+    assert_eq!(reconcile(&node, &new_shop()), std::slice::from_ref(&pod));
+    report_pod_deleted(&node, &pod);
+    assert_eq!(reconcile(&node, &new_shop()), []);
+    assert!(node.search(&new_shop(), "").is_empty());
+    assert_eq!(node.kept_pods(), 0);
+}
+
+#[test]
+fn a_recreated_namespace_gets_only_the_later_lines_of_a_static_pod() {
+    let node = Node::new(MIB);
     // A static pod has no resource version, and keeps running while its namespace is recreated.
-    let static_pod = PodRecord {
+    let pod = PodRecord {
         revision: None,
         ..node.start_pod("shop", "static")
     };
-    node.archive.track(static_pod.clone());
-    assert_eq!(reconcile(Some(&old)), []);
-    let unbound = node.start_pod("shop", "unbound");
-    // Each pod gets one archived line, and the static pod two more lines in its live log.
-    for pod in [&bound, &unbound, &static_pod] {
-        node.write(pod, "main/0.log", &[(1, &pod.name)]);
-    }
-    node.delete_pod(&bound, 2);
-    node.delete_pod(&unbound, 2);
+    node.archive.track(pod.clone());
+    assert_eq!(reconcile(&node, &old_shop()), []);
+    node.write(&pod, "main/0.log", &[(1, "archived")]);
     node.archive.keep_run("static", "main", 0, at(2));
-    node.write(&static_pod, "main/1.log", &[(3, "before"), (7, "after")]);
-    assert_eq!(node.search(&old, "").len(), 5);
+    node.write(&pod, "main/1.log", &[(3, "before"), (7, "after")]);
+    assert_eq!(node.search(&old_shop(), "").len(), 3);
 
-    // The new namespace gets only the lines that the static pod wrote after second 5.
-    let new = caravel_log_search::wire::Namespace {
-        created: at(5),
-        ..new
-    };
-    assert_eq!(node.search(&new, ""), ["after"]);
-    // This deletes the archived logs of `bound` and `static`, which have the old namespace's UID.
-    // `unbound` was last seen at resource version 10, and the namespace changed at 20. That change
-    // could be an edit or a new creation, so the record is returned as undecided.
-    assert_eq!(reconcile(Some(&new)), [unbound]);
-    // `None` reports that the undecided pod no longer exists.
-    node.archive.bind("unbound", None);
-    assert_eq!(reconcile(Some(&new)), []);
-    // No search finds `unbound` now, but its files are still in the archive.
+    // Only the line of second 7 is newer than the new namespace.
+    assert_eq!(node.search(&new_shop(), ""), ["after"]);
+    // This deletes the archived run. The pod's record stays, and is bound to the new namespace.
+    assert_eq!(reconcile(&node, &new_shop()), []);
     assert_eq!(node.kept_pods(), 1);
-    node.delete_pod(&static_pod, 8);
-    assert_eq!(node.search(&new, ""), ["after"]);
-    // The namespace is deleted, and all its logs with it.
-    reconcile(None);
+    node.delete_pod(&pod, 8);
+    assert_eq!(node.search(&new_shop(), ""), ["after"]);
+
+    reconcile_after_namespace_deletion(&node);
     assert_eq!(node.kept_pods(), 0);
 }
 
