@@ -27,7 +27,7 @@ pub use catalog::{Catalog, HealthCheck, Inputs};
 pub use dataplane::conntrack::delete_flows_of;
 pub use dataplane::diff::RuleDiff;
 pub use dataplane::nft::Nft;
-pub use dataplane::reset::{Cluster, Connections, Released};
+pub use dataplane::reset::{Cluster, Connections, OutageOutcome};
 pub use machine::{DnsPorts, NodeProperties, Occupied};
 pub use proxy::ServiceProxy;
 pub use rules::host_ports::HostPort;

@@ -69,50 +69,57 @@ impl NamedSet {
     }
 }
 
-/// A pod, the version of the cluster that has the labels of its namespace, and whether to
-/// [`REMOVE`] the pod from the sets or to [`ADD`] it.
+/// A pod to remove from the sets or to add to them. The parts are the pod, the old or new snapshot
+/// in which to look up the labels of its namespace, and the sign [`REMOVE`] or [`ADD`].
 pub(super) type PodDelta<'a> = (&'a Peer, &'a ClusterObjects, isize);
 
 const REMOVE: isize = -1;
 const ADD: isize = 1;
 
-/// Returns the deltas between two versions of the cluster. A changed pod yields two: its old
-/// version is removed, and its new one is added. All pods of a relabelled namespace count as
-/// changed. The work is proportional to the changes.
+/// Returns the deltas that take the sets from the `old` to the `new` snapshot. The work is
+/// proportional to the changes.
+///
+/// A pod is *affected* if it has changed, or if the labels of its namespace have. For example, a
+/// pod whose label changes from `app=a` to `app=b` yields two deltas: remove the old version from
+/// the sets that select `app=a`, and add the new version to those that select `app=b`.
 pub(super) fn pod_deltas<'a>(
     old: (&'a ClusterObjects, &'a LocalNode),
     new: (&'a ClusterObjects, &'a LocalNode),
 ) -> Vec<PodDelta<'a>> {
     let (old_objects, old_node) = old;
     let (new_objects, new_node) = new;
-    let relabelled = differences(&old_objects.namespaces, &new_objects.namespaces);
-    let relabelled = BTreeSet::from_iter(relabelled.map(|(name, _, _)| name));
-    let changed = Vec::from_iter(differences(&old_objects.pods, &new_objects.pods));
+    let relabelled_namespaces = differences(&old_objects.namespaces, &new_objects.namespaces);
+    let relabelled_namespaces = BTreeSet::from_iter(relabelled_namespaces.map(|(name, _, _)| name));
+    let changed_pods = Vec::from_iter(differences(&old_objects.pods, &new_objects.pods));
     let mut pod_deltas = Vec::new();
-    // The first pass removes the old versions of pods, and the second adds the new versions. Each
-    // pass also gets the other version of the `LocalNode`, to find the local pods that changed.
+    // The first pass removes the affected pods as they are in `old`, and the second adds them as
+    // they are in `new`. To find the changed local pods, a pass needs the other snapshot's node.
     let passes = [(old, new_node, REMOVE), (new, old_node, ADD)];
-    for ((objects, node), other_node, sign) in passes {
-        let is_relabelled = |pod: &&Peer| relabelled.contains(&pod.namespace);
-        let changed_pods = changed
+    for ((objects, node), node_to_compare, sign) in passes {
+        let is_in_relabelled = |pod: &&Peer| relabelled_namespaces.contains(&pod.namespace);
+        let changed_versions = changed_pods
             .iter()
-            .filter_map(|(_, before, after)| if sign == REMOVE { *before } else { *after });
-        let pods_in_relabelled = relabelled
+            .filter_map(|(_, old_pod, new_pod)| if sign == REMOVE { *old_pod } else { *new_pod });
+        let pods_in_relabelled = relabelled_namespaces
             .iter()
             .flat_map(|name| objects.pods.range(keys_in(name)));
-        // Take other nodes' pods from the API's `objects`, and local pods from `node`, which is
-        // more up to date. All pods of a relabelled namespace are taken, so skip its changed pods,
-        // which would count twice.
-        let remote = changed_pods
+        // Other nodes' pods come from the API's `objects`. The changed pods of a relabelled
+        // namespace are skipped, because `pods_in_relabelled` has them too.
+        let affected_remote = changed_versions
             .map(|pod| &**pod)
-            .filter(|pod| !is_relabelled(pod))
+            .filter(|pod| !is_in_relabelled(pod))
             .chain(pods_in_relabelled.map(|(_, pod)| &**pod))
             .filter(|pod| node.is_remote(pod));
+        // Local pods are selected in the same way, but come from `node`, which is more up to date.
         let changed_local = node
-            .pods_differing_from(other_node)
-            .filter(|pod| !is_relabelled(pod));
-        let local = changed_local.chain(node.local_pods().filter(is_relabelled));
-        pod_deltas.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
+            .pods_differing_from(node_to_compare)
+            .filter(|pod| !is_in_relabelled(pod));
+        let affected_local = changed_local.chain(node.local_pods().filter(is_in_relabelled));
+        pod_deltas.extend(
+            affected_remote
+                .chain(affected_local)
+                .map(|pod| (pod, objects, sign)),
+        );
     }
     pod_deltas
 }
@@ -126,27 +133,27 @@ pub(super) fn update(
     change: &mut Change,
 ) {
     for (name, set) in sets {
-        // Sum the deltas of each element. If a changed pod stays a member, its -1 and 1 cancel out.
-        let mut deltas = BTreeMap::<String, isize>::new();
+        // Sum the signs for each element. If a changed pod stays a member, -1 and 1 cancel out.
+        let mut net_changes = BTreeMap::<String, isize>::new();
         for (pod, objects, sign) in pod_deltas {
             if set.members.covers(objects, &pod.namespace) {
                 set.candidates = set.candidates.saturating_add_signed(*sign);
                 if let Some(element) = set.members.element(pod, family) {
-                    *deltas.entry(element).or_default() += sign;
+                    *net_changes.entry(element).or_default() += sign;
                 }
             }
         }
         // The kernel's set changes only when an element loses its last pod, or gets its first.
         let (mut deleted, mut added) = (Vec::new(), Vec::new());
-        for (element, delta) in deltas {
-            let before = set.elements.remove(&element).unwrap_or(0);
-            let after = before.saturating_add_signed(delta);
-            if after > 0 {
-                set.elements.insert(element.clone(), after);
+        for (element, net_change) in net_changes {
+            let old_count = set.elements.remove(&element).unwrap_or(0);
+            let new_count = old_count.saturating_add_signed(net_change);
+            if new_count > 0 {
+                set.elements.insert(element.clone(), new_count);
             }
-            if before > 0 && after == 0 {
+            if old_count > 0 && new_count == 0 {
                 deleted.push(element);
-            } else if before == 0 && after > 0 {
+            } else if old_count == 0 && new_count > 0 {
                 added.push(element);
             }
         }

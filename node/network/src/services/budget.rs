@@ -1,10 +1,14 @@
 //! Estimates what a Service's nftables rules cost a node, and decides which Services of a namespace
-//! fit into its *budget*: the limit on their total cost. A Service that does not fit is *refused*,
-//! and gets no rules. This module does no I/O.
+//! fit into its *budget*: the limit on their total cost. A Service that does not fit is *over
+//! budget*, and gets no rules. This module does no I/O.
 //!
 //! One unit of cost is the time that nft takes to add one map element, about 12 microseconds.
 //! `docs/project/pools.md` has the measurements. The cost is estimated without compiling the
 //! Service to rules, because compiling is part of the work to be limited.
+//!
+//! A *destination* is one port on one address of the Service, or a node port. It is *external*
+//! unless it is on the cluster IP. Each destination has its own list of endpoints, and each
+//! endpoint in a list is a map element.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,100 +40,81 @@ const MAX_ENDPOINTS: usize = 1000;
 /// The most map elements for endpoints, over all addresses and ports of a Service.
 const MAX_ELEMENTS: usize = 100_000;
 
-/// Returns the most endpoints per port that fit into [`MAX_ELEMENTS`]. Each port has a list of
-/// endpoints for each address, and one more for its node port. For example, 10 ports on 19
-/// addresses have 10 * 20 lists, so each list gets 500 endpoints.
-pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
-    (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
-}
-
-/// Returns the limit on the endpoints per port, if the Service has more ready endpoints than that.
-/// `inputs` holds the Service and its EndpointSlices, and `machine` describes this node.
-pub(super) fn exceeded_limit(
-    inputs: &Inputs,
-    machine: &NodeProperties,
-    family: Family,
-) -> Option<usize> {
-    let service = inputs.service.as_deref()?;
-    let addresses = frontends::addresses(service, machine, family).len();
-    let limit = max_endpoints_per_port(Port::of_service(service).count(), addresses);
-    let ready = inputs
-        .endpoints(family)
-        .filter(|endpoint| is_ready(endpoint));
-    (addresses > 0 && machine.proxies_services && ready.count() > limit).then_some(limit)
-}
-
 /// Estimates the cost of a Service, as the sum of its map elements, its chains and its source
-/// ranges. The cost is 0 if the Service gets no rules.
+/// ranges. The cost is 0 if the Service gets no rules. `inputs` holds the Service and its
+/// EndpointSlices, and `machine` describes this node.
 ///
 /// For example, a Service with only a cluster IP, one port and 16 endpoints needs no chain, and
-/// costs 21: 2 for the IP, 1 for the port, 16 for the endpoints' elements, and 2 for reading them.
+/// costs 21: 3 `lookup_elements`, one list of 16 endpoints, and a `reading_cost` of 2.
 pub(super) fn cost(inputs: &Inputs, machine: &NodeProperties, family: Family) -> usize {
     let Some(service) = inputs.service.as_deref() else {
         return 0;
     };
-    let addresses = frontends::addresses(service, machine, family).len();
-    let Some(spec) = service.spec.as_ref().filter(|_| addresses > 0) else {
+    let address_count = frontends::addresses(service, machine, family).len();
+    let Some(spec) = service.spec.as_ref().filter(|_| address_count > 0) else {
         return 0;
     };
-    let ports = Port::of_service(service).count();
-    // A *destination* is an address and port of the Service, and has one list of endpoints.
-    // `external` counts those that are not on the cluster IP. With the traffic policy `Local`, each
-    // of those has a second list, of the local endpoints.
-    let external = ports * (addresses - 1) + reserved::node_ports(service).count();
+    let port_count = Port::of_service(service).count();
+    // Count each port on every address except the cluster IP, and the node ports.
+    let external_destinations =
+        port_count * (address_count - 1) + reserved::node_ports(service).count();
+    // The traffic policy `Local` needs a second list, with only the local endpoints.
     let lists_per_external = if balancer::is_local(service) { 2 } else { 1 };
-    let lists = ports + external * lists_per_external;
-    let endpoints = inputs.endpoints(family).count();
+    let endpoint_lists = port_count + external_destinations * lists_per_external;
+    let endpoint_count = inputs.endpoints(family).count();
     let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
     // With session affinity, each endpoint is in two maps.
-    let maps = if is_sticky { 2 } else { 1 };
-    let elements_per_list = endpoints.min(max_endpoints_per_port(ports, addresses)) * maps;
+    let elements_per_endpoint = if is_sticky { 2 } else { 1 };
+    let elements_per_list = endpoint_count.min(max_endpoints_per_port(port_count, address_count))
+        * elements_per_endpoint;
     // The cluster IP is in two sets, and each destination is in one verdict map.
-    let address_elements = 2 + ports + external;
-    let reading_cost = lists * endpoints / ENDPOINTS_PER_UNIT;
-    let elements_cost = address_elements + lists * elements_per_list + reading_cost;
-    let counts = distinct_endpoint_counts(inputs, family, ports, endpoints);
-    let has_external = external > 0;
-    elements_cost + chains_cost(counts, has_external, is_sticky) + source_ranges_cost(service)
+    let lookup_elements = 2 + port_count + external_destinations;
+    let reading_cost = endpoint_lists * endpoint_count / ENDPOINTS_PER_UNIT;
+    let elements_cost = lookup_elements + endpoint_lists * elements_per_list + reading_cost;
+    let group_count = distinct_endpoint_counts(inputs, family, port_count, endpoint_count);
+    let has_external = external_destinations > 0;
+    elements_cost + chains_cost(group_count, has_external, is_sticky) + source_ranges_cost(service)
 }
 
 /// Returns an upper bound on how many different endpoint counts the Service's ports have. For
 /// example, ports with 3, 3 and 5 endpoints have two. If every EndpointSlice lists all ports, there
-/// is only one. Otherwise each port may have its own count, from 0 to `endpoints`.
+/// is only one. Otherwise each port may have its own count, from 0 to `endpoint_count`.
 fn distinct_endpoint_counts(
     inputs: &Inputs,
     family: Family,
-    ports: usize,
-    endpoints: usize,
+    port_count: usize,
+    endpoint_count: usize,
 ) -> usize {
     let mut slices = inputs.slices(family);
     let is_uniform = slices.all(|slice| {
         let listed = slice.ports.as_ref();
-        listed.is_none_or(|listed| listed.is_empty() || listed.len() >= ports)
+        listed.is_none_or(|listed| listed.is_empty() || listed.len() >= port_count)
     });
     if is_uniform {
         1
     } else {
-        ports.min(endpoints + 1).max(1)
+        port_count.min(endpoint_count + 1).max(1)
     }
 }
 
-/// Returns the cost of a Service's chains. Ports with the same number of endpoints share a group of
-/// chains, so there are `group_count` groups. Each group after the first also needs a map,
-/// which costs as much as a set.
+/// Returns the cost of a Service's chains. The ports with the same number of endpoints form a
+/// *group*, and share their chains.
 fn chains_cost(group_count: usize, has_external: bool, is_sticky: bool) -> usize {
     let mut cost_per_group = 0;
     if has_external {
-        // There are up to three chains: for node ports, for other addresses, and for source ranges.
-        // Each is counted with three rules.
+        // A group has up to three chains: for node ports, for other external destinations, and for
+        // source ranges. Each is counted with three rules.
         cost_per_group += 3 * (CHAIN_COST + 3 * RULE_COST);
     }
     if is_sticky {
-        // Session affinity needs a chain of six rules. External destinations can need four: for
-        // addresses and for node ports, each with all endpoints and with only the local ones.
-        let chains = if has_external { 4 } else { 1 };
-        cost_per_group += chains * (CHAIN_COST + 6 * RULE_COST);
+        // Session affinity needs one chain, or up to four with external destinations: for addresses
+        // and for node ports, each with all endpoints and with only the local ones. Each chain has
+        // six rules.
+        let chain_count = if has_external { 4 } else { 1 };
+        cost_per_group += chain_count * (CHAIN_COST + 6 * RULE_COST);
     }
+    // Each group's endpoints are in a separate map, such as `pick/3` or `pick/5`. A map costs as
+    // much as a set, but the first one is not charged.
     group_count * cost_per_group + (group_count - 1) * SET_COST
 }
 
@@ -142,9 +127,30 @@ fn source_ranges_cost(service: &Service) -> usize {
     }
 }
 
+/// Returns the most endpoints per port that fit into [`MAX_ELEMENTS`]. For example, 10 ports on 19
+/// addresses, with their 10 node ports, are 200 destinations, so each gets 500 endpoints.
+pub(super) fn max_endpoints_per_port(port_count: usize, address_count: usize) -> usize {
+    (MAX_ELEMENTS / (port_count * (address_count + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
+}
+
+/// Returns the limit on the endpoints per port, if the Service has more ready endpoints than that.
+pub(super) fn exceeded_endpoint_limit(
+    inputs: &Inputs,
+    machine: &NodeProperties,
+    family: Family,
+) -> Option<usize> {
+    let service = inputs.service.as_deref()?;
+    let address_count = frontends::addresses(service, machine, family).len();
+    let limit = max_endpoints_per_port(Port::of_service(service).count(), address_count);
+    let ready = inputs
+        .endpoints(family)
+        .filter(|endpoint| is_ready(endpoint));
+    (address_count > 0 && machine.proxies_services && ready.count() > limit).then_some(limit)
+}
+
 /// The costs of all Services, with one account per namespace.
 #[derive(Default)]
-pub(super) struct Ledger(BTreeMap<String, Account>);
+pub(super) struct Budgets(BTreeMap<String, Account>);
 
 #[derive(Default)]
 struct Account {
@@ -152,17 +158,17 @@ struct Account {
     costs: BTreeMap<Key, (Option<Timestamp>, usize)>,
     total: usize,
     /// The Services that get no rules.
-    refused: BTreeSet<Key>,
+    over_budget: BTreeSet<Key>,
 }
 
-impl Ledger {
-    pub fn is_refused(&self, key: &Key) -> bool {
+impl Budgets {
+    pub fn is_over_budget(&self, key: &Key) -> bool {
         let account = self.0.get(namespace(key));
-        account.is_some_and(|account| account.refused.contains(key))
+        account.is_some_and(|account| account.over_budget.contains(key))
     }
 
     /// Records the current costs of the `changed` Services. Returns every Service, changed or not,
-    /// that has become refused or is no longer refused.
+    /// for which the result of [`Self::is_over_budget`] has flipped.
     pub fn update<'a>(
         &mut self,
         changed: impl Iterator<Item = (&'a Key, &'a Inputs)>,
@@ -194,9 +200,13 @@ impl Ledger {
             let Some(mut account) = self.0.remove(name) else {
                 continue;
             };
-            let refused = account.beyond_budget();
-            flipped.extend(refused.symmetric_difference(&account.refused).cloned());
-            account.refused = refused;
+            let over_budget = account.find_over_budget();
+            flipped.extend(
+                over_budget
+                    .symmetric_difference(&account.over_budget)
+                    .cloned(),
+            );
+            account.over_budget = over_budget;
             if !account.costs.is_empty() {
                 self.0.insert(name.to_owned(), account);
             }
@@ -207,21 +217,21 @@ impl Ledger {
 
 impl Account {
     /// Returns the Services that do not fit into the budget. Older Services have priority.
-    fn beyond_budget(&self) -> BTreeSet<Key> {
-        let mut refused = BTreeSet::new();
+    fn find_over_budget(&self) -> BTreeSet<Key> {
+        let mut over_budget = BTreeSet::new();
         if self.total <= BUDGET {
-            return refused;
+            return over_budget;
         }
         let mut by_age = Vec::from_iter(&self.costs);
         by_age.sort_by_key(|(_, (created, _))| *created);
-        let mut left = BUDGET;
+        let mut remaining = BUDGET;
         for (key, (_, cost)) in by_age {
-            if *cost <= left {
-                left -= *cost;
+            if *cost <= remaining {
+                remaining -= *cost;
             } else {
-                refused.insert(key.clone());
+                over_budget.insert(key.clone());
             }
         }
-        refused
+        over_budget
     }
 }

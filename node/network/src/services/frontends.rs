@@ -14,13 +14,13 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::machine::NodeProperties;
 use super::reserved;
-use super::rules::ruleset::Role;
+use super::rules::ruleset::AddressKind;
 
 /// The most pairs of an address and a port per Service. Beyond this limit, the cluster IP and the
 /// load balancer's addresses are kept in preference to external IPs.
 const MAX_DESTINATIONS: usize = 20_000;
 
-/// Returns the Service's addresses, each with its role, such as cluster IP or external IP. There
+/// Returns the Service's addresses, each with its kind, such as cluster IP or external IP. There
 /// are none for a Service without a cluster IP of the family, or for the node's built-in DNS.
 ///
 /// At the limit, addresses are kept in this order: the cluster IP, the load balancer's addresses,
@@ -29,7 +29,7 @@ pub(super) fn addresses(
     service: &Service,
     machine: &NodeProperties,
     family: Family,
-) -> BTreeMap<IpAddr, Role> {
+) -> BTreeMap<IpAddr, AddressKind> {
     let spec = (service.spec.as_ref()).filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
     let cluster_ips = spec.iter().flat_map(|spec| {
         spec.cluster_ip
@@ -49,20 +49,26 @@ pub(super) fn addresses(
         .iter()
         .flat_map(|spec| spec.external_ips.iter().flatten())
         .filter_map(|ip| ip.parse::<IpAddr>().ok());
-    let mut candidates = Vec::from_iter(listed.into_iter().map(|ip| (ip, Role::Balancer)));
-    candidates.extend(external_ips.map(|ip| (ip, Role::External)));
+    let mut candidates = Vec::from_iter(listed.into_iter().map(|ip| (ip, AddressKind::Balancer)));
+    candidates.extend(external_ips.map(|ip| (ip, AddressKind::ExternalIp)));
     candidates.retain(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
-    // Do not add an unlisted address that is already a candidate, so that its role is not replaced.
+    // Do not add an unlisted address that is already a candidate, so that its kind is not replaced.
     unlisted.retain(|ip| candidates.iter().all(|(other, _)| other != ip));
-    candidates.extend(unlisted.into_iter().map(|ip| (ip, Role::UnlistedBalancer)));
+    candidates.extend(
+        unlisted
+            .into_iter()
+            .map(|ip| (ip, AddressKind::UnlistedBalancer)),
+    );
     let max_addresses = MAX_DESTINATIONS / Port::of_service(service).count().max(1);
     let usable = candidates
         .into_iter()
-        .filter(|(ip, role)| family.has(*ip) && !reserved::is_reserved_address(*ip, *role, machine))
+        .filter(|(ip, kind)| family.has(*ip) && !reserved::is_reserved_address(*ip, *kind, machine))
         .take(max_addresses);
-    // The map keeps the last role of a repeated address. So a listed load balancer address that is
+    // The map keeps the last kind of a repeated address. So a listed load balancer address that is
     // also an external IP counts as external, and `loadBalancerSourceRanges` does not apply to it.
-    usable.chain([(cluster_ip, Role::Cluster)]).collect()
+    usable
+        .chain([(cluster_ip, AddressKind::ClusterIp)])
+        .collect()
 }
 
 /// The addresses on which this node serves a Service's load balancer.
@@ -84,16 +90,19 @@ fn balancer_addresses(service: &Service, machine: &NodeProperties) -> BalancerAd
     // Only a node itself knows which of its ports are free, so each node makes rules only for its
     // own addresses. It serves either all of the Service's ports or none. The control plane must
     // have granted each port to the Service.
-    let is_in_status = machine.addresses.iter().any(|ip| status_ips.contains(ip));
+    let is_in_status = machine
+        .listed_addresses
+        .iter()
+        .any(|ip| status_ips.contains(ip));
     let mut granted = balancer::exclusive_ports(service);
     granted.extend(ingress_proxy_ports(service));
     let has_all_ports = Port::of_service(service)
-        .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
+        .all(|port| granted.contains(&port) && !machine.ports_denied_to_balancers.contains(&port));
     if !is_in_status || !has_all_ports {
         return BalancerAddresses::default();
     }
     BalancerAddresses {
-        listed: machine.addresses.clone(),
+        listed: machine.listed_addresses.clone(),
         unlisted: unlisted_addresses(service, machine),
     }
 }
@@ -110,13 +119,15 @@ pub(super) fn destinations(
     service: &Service,
     machine: &NodeProperties,
     family: Family,
-) -> Vec<((IpAddr, Port), Role)> {
+) -> Vec<((IpAddr, Port), AddressKind)> {
     let mut all = Vec::new();
-    for (ip, role) in addresses(service, machine, family) {
-        all.extend(Port::of_service(service).map(|port| ((ip, port), role)));
-        if role == Role::Cluster {
+    for (ip, kind) in addresses(service, machine, family) {
+        all.extend(Port::of_service(service).map(|port| ((ip, port), kind)));
+        if kind == AddressKind::ClusterIp {
             let node_ports = reserved::node_ports(service);
-            all.extend(node_ports.map(|port| ((family.unspecified(), port), Role::NodePort)));
+            all.extend(
+                node_ports.map(|port| ((family.unspecified(), port), AddressKind::NodePort)),
+            );
         }
     }
     all
@@ -151,7 +162,7 @@ fn unlisted_addresses(service: &Service, machine: &NodeProperties) -> Vec<IpAddr
             && Port::of_service(service).all(|port| !in_use.contains(&port) && !is_reserved(port))
     };
     let usable = machine
-        .other_addresses
+        .unlisted_addresses
         .iter()
         .filter(|(ip, in_use)| is_usable(**ip, in_use));
     usable.map(|(ip, _)| *ip).collect()

@@ -1,5 +1,21 @@
 //! The properties of this node and of the cluster's configuration that the Services' nftables rules
 //! depend on.
+//!
+//! A machine has *listed* addresses, which are in its Node's status, and *unlisted* ones, such as
+//! 127.0.0.1.
+//!
+//! Several fields keep a Service from taking a port that something else needs. `reserved.rs` and
+//! `frontends.rs` apply them:
+//!
+//! | Field | Has the ports of | Denies them to |
+//! |---|---|---|
+//! | `reserved_ports` | SSH, Raft and the like | any Service, on any machine's address |
+//! | `api_ports` | the API servers | the same, and to every external IP |
+//! | `ports_denied_to_balancers` | programs, host ports | load balancers on listed addresses |
+//! | `unlisted_addresses` | programs, host ports | load balancers on that address |
+//! | `occupied.program_ports` | programs, host ports | external IPs on this machine |
+//! | `occupied.ingress_ports` | the Ingress proxy | external IPs on this machine |
+//! | `occupied.node_ports` | NodePort Services | other Services, on this machine |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,24 +35,23 @@ pub struct NodeProperties {
     pub zone: Option<String>,
     /// The node's internal and external IPs. A load balancer that has no address from a pool is
     /// served on these.
-    pub addresses: Vec<IpAddr>,
-    /// The ports that a load balancer or the Ingress proxy wants, but that are already in use on
-    /// `addresses`. No load balancer is served on these ports.
-    pub ports_in_use: BTreeSet<Port>,
-    /// The node's addresses that its Node object does not list, including 127.0.0.1, each with its
-    /// ports in use. The load balancers that are served on `addresses` are served on these too.
-    pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
+    pub listed_addresses: Vec<IpAddr>,
+    /// The ports that a program or a host port uses on `listed_addresses`. Only the ports that a
+    /// load balancer or the Ingress proxy requests are included.
+    pub ports_denied_to_balancers: BTreeSet<Port>,
+    /// Maps each unlisted address to the ports that are denied to load balancers there. A load
+    /// balancer that is served on `listed_addresses` is served on these addresses too.
+    pub unlisted_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
     /// The ports, such as SSH's, that no Service gets on any node of the cluster, even while
     /// nothing listens on them.
     pub reserved_ports: BTreeSet<Port>,
     /// The ports of the API servers. No Service's external IP is served on these ports, because an
     /// API server may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
-    /// The addresses and ports that a Service's external IPs and load balancer must avoid.
     pub occupied: Occupied,
-    /// Maps a node's name and IP to the address of its pod bridge. It lists only the node IPs that
-    /// WireGuard does not tunnel. Traffic for an endpoint at such an IP is sent to the bridge.
-    /// The map is empty without WireGuard.
+    /// With WireGuard, the node IPs that it does not tunnel, by node name. Each IP maps to the
+    /// address of that node's pod bridge, such as 192.0.2.2 to 10.42.2.1. Traffic for an endpoint
+    /// at such an IP is sent to the bridge address instead, so that it is still encrypted.
     pub bridge_addresses: Arc<BridgeAddresses>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,
@@ -64,22 +79,22 @@ pub struct NodeProperties {
     pub proxies_services: bool,
 }
 
-/// The addresses and ports that are already taken. They restrict only Services with external IPs or
-/// a load balancer.
+/// The addresses and ports that are already taken, and that a Service's external IPs or load
+/// balancer must therefore avoid. A change of them affects no other Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Occupied {
     /// The addresses of all Nodes and API servers.
-    pub machines: Arc<BTreeSet<IpAddr>>,
-    /// The ports on this node's addresses that a program or a host port uses. These restrict
-    /// external IPs, whereas `NodeProperties::ports_in_use` restricts load balancers.
-    pub ports: BTreeSet<(IpAddr, Port)>,
-    /// The ports on this node's addresses that the Ingress proxy uses.
+    pub machine_ips: Arc<BTreeSet<IpAddr>>,
+    /// The ports that a program or a host port uses on this machine's addresses.
+    pub program_ports: BTreeSet<(IpAddr, Port)>,
+    /// The ports that the Ingress proxy uses on this machine's addresses. An external IP gets such
+    /// a port only if its Service claimed the port before the Ingresses existed.
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,
-    /// The addresses that load balancers got from the address pool, each with the namespace of a
-    /// Service that has the address.
+    /// The addresses that load balancers got from the address pool, each with the load balancer's
+    /// namespace. Other namespaces may not use them as external IPs.
     pub pool_addresses: BTreeSet<(IpAddr, String)>,
-    /// The allocated node ports whose number is also a port of a load balancer or of an external
-    /// IP.
+    /// The node ports that a load balancer or an external IP also requests as its port. The Service
+    /// that has the node port keeps it.
     pub node_ports: BTreeSet<Port>,
 }
 
@@ -91,15 +106,16 @@ pub struct DnsPorts {
 }
 
 impl NodeProperties {
-    pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses
+    /// Returns this machine's listed and unlisted addresses.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.listed_addresses
             .iter()
-            .chain(self.other_addresses.keys())
+            .chain(self.unlisted_addresses.keys())
             .copied()
     }
 
     pub(super) fn has_address(&self, ip: IpAddr) -> bool {
-        self.addresses.contains(&ip) || self.other_addresses.contains_key(&ip)
+        self.listed_addresses.contains(&ip) || self.unlisted_addresses.contains_key(&ip)
     }
 
     /// Returns the address of the pod bridge on the endpoint's node, if the endpoint is at a node

@@ -78,7 +78,7 @@ impl<F: Firewall> ServiceProxy<F> {
             let (old_rules, new_rules) = table.advance(&self.catalog, machine, host_ports);
             script += &diff(&name, &old_rules, &new_rules);
             collect_udp_changes(&old_rules.udp, new_rules.udp, &mut changed_udp);
-            problems.append(&mut table.problems);
+            problems.append(&mut table.new_problems);
             tables.push(table);
         }
         self.catalog.synced(postponed_changes);
@@ -108,13 +108,13 @@ impl<F: Firewall> ServiceProxy<F> {
     }
 
     /// Returns the Services that this node does not fully serve, as `NAMESPACE/NAME`, each with the
-    /// cause. A Service that is declined in both IP families has the cause of the first.
-    pub fn declined(&self) -> BTreeMap<&str, &str> {
-        let mut declined = BTreeMap::new();
-        for (key, cause) in self.tables.iter().flat_map(|table| &table.declined) {
-            declined.entry(key.as_str()).or_insert(cause.as_str());
+    /// cause. A Service that is unserved in both IP families has the cause of the first.
+    pub fn unserved(&self) -> BTreeMap<&str, &str> {
+        let mut unserved = BTreeMap::new();
+        for (key, cause) in self.tables.iter().flat_map(|table| &table.unserved) {
+            unserved.entry(key.as_str()).or_insert(cause.as_str());
         }
-        declined
+        unserved
     }
 
     /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.

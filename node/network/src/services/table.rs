@@ -1,11 +1,14 @@
 //! Maintains the Services' nftables table of one IP family by recompiling only what has changed.
-//! Does no I/O.
+//! This module does no I/O.
 //!
-//! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
-//! `Inputs`, which are the Service and its EndpointSlices.
+//! No rules are stored. To compute a diff, [`Table::advance`] compiles a changed Service twice:
+//! from its old and from its new `Inputs`, which are the Service and its EndpointSlices.
 //!
-//! The cost of a namespace's rules is limited. A Service that does not fit within that limit is
-//! *refused*, and gets no rules at all.
+//! A Service can lack rules for three reasons:
+//!
+//! - It is *over budget*: the rules of its namespace would cost too much. It gets no rules at all.
+//! - One of its ports is *reserved*, such as port 22 of a node. That port gets no rules.
+//! - A *rival* Service has won the same address and port, with a better [`Claim`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,13 +18,13 @@ use caravel_net::external::Record;
 use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 
-use super::budget::{Ledger, exceeded_limit};
+use super::budget::{Budgets, exceeded_endpoint_limit};
 use super::catalog::{Catalog, Inputs, Key};
 use super::compile::compile;
 use super::machine::NodeProperties;
 use super::rules::affinity;
 use super::rules::host_ports::{self, HostPort};
-use super::rules::ruleset::{Role, RuleSet, Shared};
+use super::rules::ruleset::{AddressKind, RuleSet, Shared};
 use super::{frontends, reserved};
 
 /// A Service's claim to an address and port. Of several claims to the same pair, the first in sort
@@ -30,8 +33,7 @@ use super::{frontends, reserved};
 struct Claim {
     ip: IpAddr,
     port: Port,
-    /// How the Service uses the address, such as for a cluster IP, a node port or an external IP.
-    role: Role,
+    kind: AddressKind,
     /// The Unix time at which the claim was made.
     since: i64,
     service: Key,
@@ -50,15 +52,16 @@ pub(super) struct Table {
     host_ports: Vec<HostPort>,
     claims: BTreeSet<Claim>,
     /// The number of users of each chain, map or element that Services share.
-    users: BTreeMap<Shared, usize>,
-    /// The cost of each Service, and which Services are refused.
-    ledger: Ledger,
+    reference_counts: BTreeMap<Shared, usize>,
+    /// The cost of each Service, and which Services are over budget.
+    budgets: Budgets,
     /// Whether `advance` has been called. Until then, no Service has rules.
     has_advanced: bool,
-    /// The new problems, until the caller takes them.
-    pub problems: Vec<Problem>,
-    /// The Services that are refused or name a reserved port, each with a message that says which.
-    pub declined: BTreeMap<Key, String>,
+    /// The problems that have just begun. The caller takes them, and reports each as an Event.
+    pub new_problems: Vec<Problem>,
+    /// The Services that are now over budget or request a reserved port, each with a message that
+    /// says which.
+    pub unserved: BTreeMap<Key, String>,
 }
 
 impl Table {
@@ -69,11 +72,11 @@ impl Table {
             machine: machine.clone(),
             host_ports: Vec::new(),
             claims: BTreeSet::new(),
-            users: BTreeMap::new(),
-            ledger: Ledger::default(),
+            reference_counts: BTreeMap::new(),
+            budgets: Budgets::default(),
             has_advanced: false,
-            problems: Vec::new(),
-            declined: BTreeMap::new(),
+            new_problems: Vec::new(),
+            unserved: BTreeMap::new(),
         }
     }
 
@@ -83,16 +86,8 @@ impl Table {
             == super::rules::base::base(machine, self.family)
     }
 
-    /// Advances to the catalog's current state. Returns the old and the new version of the rules
-    /// that may have changed. The steps are:
-    ///
-    /// 1. Find the Services to recompile: those that changed, those that a change of `machine`
-    ///    affects, and those that have become refused or are no longer refused.
-    /// 2. Collect their old and new claims, and report their problems.
-    /// 3. Add the other Services that claim the same addresses and ports, because the winner may
-    ///    have changed.
-    /// 4. Compile the old rules, switch `self` to the new state, and compile the new rules.
-    /// 5. Count the users of the shared objects.
+    /// Advances to the state of `catalog`, which holds all Services, and of `machine`, which
+    /// describes this node. Returns the old and the new version of the rules that may have changed.
     pub fn advance(
         &mut self,
         catalog: &Catalog,
@@ -102,50 +97,56 @@ impl Table {
         let is_first_advance = !self.has_advanced;
         self.has_advanced = true;
         let no_inputs = Inputs::default();
-        // Step 1. `catalog.before` has the previous inputs of each Service that has changed.
-        let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
+        // Step 1: find the Services to recompile. `catalog.before` has the previous inputs of each
+        // Service that has changed.
+        let mut to_recompile: BTreeSet<Key> = catalog.before.keys().cloned().collect();
         if is_first_advance || self.machine != *machine {
-            keys.extend(self.affected_services(catalog, machine, is_first_advance));
+            to_recompile.extend(self.affected_services(catalog, machine, is_first_advance));
         }
         // Returns a Service's current inputs, which are empty if it was deleted.
-        let in_catalog = |key: &Key| catalog.all.get(key).unwrap_or(&no_inputs);
-        let mut ledger = std::mem::take(&mut self.ledger);
-        // The Services that have just become refused, or have stopped being refused.
-        let refusal_changed = ledger.update(
-            keys.iter().map(|key| (key, in_catalog(key))),
+        let catalog_inputs = |key: &Key| catalog.all.get(key).unwrap_or(&no_inputs);
+        let mut budgets = std::mem::take(&mut self.budgets);
+        // The Services that have just exceeded the budget, or that fit into it again.
+        let crossed_budget = budgets.update(
+            to_recompile.iter().map(|key| (key, catalog_inputs(key))),
             machine,
             self.family,
         );
-        keys.extend(refusal_changed.iter().cloned());
-        // The inputs of a Service's new and old rules. A refused Service counts as absent.
+        to_recompile.extend(crossed_budget.iter().cloned());
+        // A Service that is over budget is compiled as if it did not exist.
         let new_inputs = |key: &Key| {
-            if ledger.is_refused(key) {
+            if budgets.is_over_budget(key) {
                 &no_inputs
             } else {
-                in_catalog(key)
+                catalog_inputs(key)
             }
         };
         let old_inputs = |key: &Key| {
-            // The ledger has only the new state, so invert it if the refusal has just changed.
-            let was_refused = ledger.is_refused(key) != refusal_changed.contains(key);
-            if is_first_advance || was_refused {
+            // `budgets` has only the new state, so invert it if the Service has just crossed.
+            let was_over_budget = budgets.is_over_budget(key) != crossed_budget.contains(key);
+            if is_first_advance || was_over_budget {
                 &no_inputs
             } else {
-                catalog.before.get(key).unwrap_or_else(|| in_catalog(key))
+                catalog
+                    .before
+                    .get(key)
+                    .unwrap_or_else(|| catalog_inputs(key))
             }
         };
-        // Step 2.
+        // Step 2: collect their old and new claims, and record their problems.
         let (mut removed_claims, mut added_claims) = (Vec::new(), Vec::new());
-        for key in &keys {
-            let (old_claims, old_conflict) = self.claims_of(key, old_inputs(key), &self.machine);
-            let (claims, conflict) = self.claims_of(key, new_inputs(key), machine);
+        for key in &to_recompile {
+            let (old_claims, old_port_message) =
+                self.claims_of(key, old_inputs(key), &self.machine);
+            let (new_claims, new_port_message) = self.claims_of(key, new_inputs(key), machine);
             removed_claims.extend(old_claims);
-            added_claims.extend(claims);
-            let problem = self.too_many_endpoints(old_inputs(key), new_inputs(key), machine);
-            self.problems.extend(problem);
-            // `message` is `None` unless the Service is refused or names a reserved port. Such a
-            // problem stays in `declined` while it lasts, but goes to `problems` only when new.
-            let (reason, message, is_new) = if ledger.is_refused(key) {
+            added_claims.extend(new_claims);
+            let problem =
+                self.new_endpoint_limit_problem(old_inputs(key), new_inputs(key), machine);
+            self.new_problems.extend(problem);
+            // `message` is `None` unless the Service is over budget or requests a reserved port. It
+            // stays in `unserved` while the cause lasts, but is added to `new_problems` only once.
+            let (reason, message, is_new) = if budgets.is_over_budget(key) {
                 let message = format!(
                     "The Services of this namespace are too large for node {}: this one gets no traffic there",
                     machine.node
@@ -153,101 +154,47 @@ impl Table {
                 (
                     "ServiceTooLarge",
                     Some(message),
-                    refusal_changed.contains(key),
+                    crossed_budget.contains(key),
                 )
             } else {
-                let is_new = conflict != old_conflict;
-                ("PortInUse", conflict, is_new)
+                let is_new = new_port_message != old_port_message;
+                ("PortInUse", new_port_message, is_new)
             };
-            let (Some(message), Some(service)) = (message, &in_catalog(key).service) else {
-                self.declined.remove(key);
+            let (Some(message), Some(service)) = (message, &catalog_inputs(key).service) else {
+                self.unserved.remove(key);
                 continue;
             };
-            self.declined.insert(key.clone(), message.clone());
+            self.unserved.insert(key.clone(), message.clone());
             if is_new {
                 let service = service.clone();
-                self.problems.push(Problem {
+                self.new_problems.push(Problem {
                     service,
                     reason,
                     message,
                 });
             }
         }
-        // Step 3.
-        keys.extend(self.rivals(removed_claims.iter().chain(&added_claims)));
+        // Step 3: recompile their rivals too, because another claim may win now.
+        to_recompile.extend(self.rivals(removed_claims.iter().chain(&added_claims)));
 
-        // Step 4. `rules` reads the claims, the machine and the host ports from `self`. `released`
-        // and `acquired` list the uses of shared objects by the old and by the new rules.
-        let (mut old, released) = self.rules(keys.iter().map(|key| (key, old_inputs(key))));
+        // Step 4: compile the old rules, switch `self` to the new state, and compile the new rules.
+        // `released` and `acquired` are the shared objects that the old and the new rules use.
+        let (mut old, released) =
+            self.compile_services(to_recompile.iter().map(|key| (key, old_inputs(key))));
         for claim in &removed_claims {
             self.claims.remove(claim);
         }
         self.claims.extend(added_claims);
         (self.machine, self.host_ports) = (machine.clone(), host_ports.to_vec());
-        let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, new_inputs(key))));
-        self.ledger = ledger;
+        let (mut new, acquired) =
+            self.compile_services(to_recompile.iter().map(|key| (key, new_inputs(key))));
+        self.budgets = budgets;
 
-        // Step 5. Acquiring comes first, so that an object which stays in use is declared in
-        // neither `old` nor `new`.
+        // Step 5: update the reference counts. Acquiring comes first, so that an object which stays
+        // in use is declared in neither `old` nor `new`.
         self.acquire(acquired, &mut new);
         self.release(released, &mut old);
         (old, new)
-    }
-
-    /// Returns the Services that now claim the address and port of any of `claims`.
-    fn rivals<'a>(&self, claims: impl Iterator<Item = &'a Claim>) -> Vec<Key> {
-        let contested: BTreeSet<_> = claims.map(|claim| (claim.ip, claim.port)).collect();
-        contested
-            .into_iter()
-            .flat_map(|(ip, port)| self.claimants(ip, port))
-            .cloned()
-            .collect()
-    }
-
-    /// Counts new uses of shared objects. An object that gets its first user is declared in `new`,
-    /// so that the caller's diff creates it.
-    fn acquire(&mut self, uses: Vec<Shared>, new: &mut RuleSet) {
-        for shared in uses {
-            let users = self.users.entry(shared.clone()).or_default();
-            *users += 1;
-            if *users == 1 {
-                declare(new, shared, self.family);
-            }
-        }
-    }
-
-    /// Counts ended uses of shared objects. An object that loses its last user is declared in
-    /// `old`, so that the caller's diff deletes it.
-    fn release(&mut self, uses: Vec<Shared>, old: &mut RuleSet) {
-        for shared in uses {
-            let users = self.users.remove(&shared).unwrap_or(0);
-            if users > 1 {
-                self.users.insert(shared, users - 1);
-            } else {
-                declare(old, shared, self.family);
-            }
-        }
-    }
-
-    /// Reports a Service that has just exceeded the limit on endpoints.
-    fn too_many_endpoints(
-        &self,
-        old: &Inputs,
-        new: &Inputs,
-        machine: &NodeProperties,
-    ) -> Option<Problem> {
-        let limit = exceeded_limit(new, machine, self.family)?;
-        let was_exceeded = exceeded_limit(old, &self.machine, self.family).is_some();
-        if was_exceeded {
-            return None;
-        }
-        Some(Problem {
-            service: new.service.clone()?,
-            reason: "TooManyEndpoints",
-            message: format!(
-                "Each node routes a port of this Service to only {limit} of its endpoints"
-            ),
-        })
     }
 
     /// Returns the Services whose rules may differ because `machine` has changed.
@@ -286,50 +233,82 @@ impl Table {
         .collect()
     }
 
-    /// Returns the Service's claims, without reserved ports. Also returns a message about the first
-    /// port on this machine that the Service names but may not use.
+    /// Returns the Service's claims, except those to reserved ports. Also returns a message about
+    /// the first reserved port that the Service requests on this machine.
     fn claims_of(
         &self,
         key: &Key,
         inputs: &Inputs,
         machine: &NodeProperties,
     ) -> (Vec<Claim>, Option<String>) {
-        let (mut claims, mut conflict) = (Vec::new(), None);
+        let (mut claims, mut port_message) = (Vec::new(), None);
         let Some(service) = &inputs.service else {
-            return (claims, conflict);
+            return (claims, port_message);
         };
-        // The record tells since when the Service has claimed each of its external IPs.
-        let record = Record::of(service);
-        for ((ip, port), role) in frontends::destinations(service, machine, self.family) {
-            match reserved::user_of((ip, port), role, (service, &record), machine) {
+        // An annotation tells since when the Service has claimed each of its external IPs.
+        let claim_times = Record::of(service);
+        for ((ip, port), kind) in frontends::destinations(service, machine, self.family) {
+            match reserved::occupant_of((ip, port), kind, (service, &claim_times), machine) {
                 None => {
-                    let since = if role == Role::External {
-                        record.since(ip, port)
+                    let since = if kind == AddressKind::ExternalIp {
+                        claim_times.since(ip, port)
                     } else {
-                        record.created
+                        claim_times.created
                     };
                     claims.push(Claim {
                         ip,
                         port,
-                        role,
+                        kind,
                         since,
                         service: key.clone(),
                     });
                 }
-                // The port is reserved for `user`, so the Service gets no claim. That is reported
-                // only for a node port (the unspecified address) or an address of this machine.
-                Some(user)
-                    if conflict.is_none() && (ip.is_unspecified() || machine.has_address(ip)) =>
+                // The port is reserved, so the Service gets no claim. That is reported only for a
+                // node port (the unspecified address) or an address of this machine.
+                Some(occupant)
+                    if port_message.is_none()
+                        && (ip.is_unspecified() || machine.has_address(ip)) =>
                 {
                     let node = &machine.node;
-                    conflict = Some(format!(
-                        "port {port} of node {node} is used by {user}, and is not served there"
+                    port_message = Some(format!(
+                        "port {port} of node {node} is used by {occupant}, and is not served there"
                     ));
                 }
                 Some(_) => {}
             }
         }
-        (claims, conflict)
+        (claims, port_message)
+    }
+
+    /// Reports a Service that has just exceeded the limit on endpoints.
+    fn new_endpoint_limit_problem(
+        &self,
+        old: &Inputs,
+        new: &Inputs,
+        machine: &NodeProperties,
+    ) -> Option<Problem> {
+        let limit = exceeded_endpoint_limit(new, machine, self.family)?;
+        let was_exceeded = exceeded_endpoint_limit(old, &self.machine, self.family).is_some();
+        if was_exceeded {
+            return None;
+        }
+        Some(Problem {
+            service: new.service.clone()?,
+            reason: "TooManyEndpoints",
+            message: format!(
+                "Each node routes a port of this Service to only {limit} of its endpoints"
+            ),
+        })
+    }
+
+    /// Returns the Services that now claim the address and port of any of `claims`.
+    fn rivals<'a>(&self, claims: impl Iterator<Item = &'a Claim>) -> Vec<Key> {
+        let contested: BTreeSet<_> = claims.map(|claim| (claim.ip, claim.port)).collect();
+        contested
+            .into_iter()
+            .flat_map(|(ip, port)| self.claimants(ip, port))
+            .cloned()
+            .collect()
     }
 
     /// Returns the Services that claim the address and port, the winner first.
@@ -337,7 +316,7 @@ impl Table {
         let lowest = Claim {
             ip,
             port,
-            role: Role::Cluster,
+            kind: AddressKind::ClusterIp,
             since: i64::MIN,
             service: Key::new(),
         };
@@ -347,9 +326,9 @@ impl Table {
             .map(|claim| &claim.service)
     }
 
-    /// Compiles these Services and the host ports. Also returns one entry for each use of a shared
-    /// object.
-    fn rules<'a>(
+    /// Compiles these Services and the host ports, with the claims and the `machine` that `self`
+    /// now has. Also returns one entry for each use of a shared object.
+    fn compile_services<'a>(
         &self,
         services: impl Iterator<Item = (&'a Key, &'a Inputs)>,
     ) -> (RuleSet, Vec<Shared>) {
@@ -366,17 +345,42 @@ impl Table {
         }
         (all, shared)
     }
+
+    /// Counts new uses of shared objects. An object that gets its first user is declared in `new`,
+    /// so that the caller's diff creates it.
+    fn acquire(&mut self, uses: Vec<Shared>, new: &mut RuleSet) {
+        for shared in uses {
+            let count = self.reference_counts.entry(shared.clone()).or_default();
+            *count += 1;
+            if *count == 1 {
+                declare(new, shared, self.family);
+            }
+        }
+    }
+
+    /// Counts ended uses of shared objects. An object that loses its last user is declared in
+    /// `old`, so that the caller's diff deletes it.
+    fn release(&mut self, uses: Vec<Shared>, old: &mut RuleSet) {
+        for shared in uses {
+            let count = self.reference_counts.remove(&shared).unwrap_or(0);
+            if count > 1 {
+                self.reference_counts.insert(shared, count - 1);
+            } else {
+                declare(old, shared, self.family);
+            }
+        }
+    }
 }
 
 /// Adds the definition of a shared chain, map or element to `rules`.
 fn declare(rules: &mut RuleSet, shared: Shared, family: Family) {
     match shared {
         Shared::Picker(picker) => picker.declare(rules, family),
-        Shared::Sticky(sticky) => sticky.declare(rules, family),
-        Shared::Draw(picker) => affinity::declare_draw(rules, picker, family),
-        Shared::Affinity(namespace) => affinity::declare_clients(rules, &namespace, family),
+        Shared::AffinityChain(chain) => chain.declare(rules, family),
+        Shared::AffinityPicker(picker) => affinity::declare_draw(rules, picker, family),
+        Shared::AffinityClients(namespace) => affinity::declare_clients(rules, &namespace, family),
         Shared::ClusterIp(ip) => rules.element("clusterips", ip.to_string(), ""),
         Shared::Hairpin(ip) => rules.element("hairpins", format!("{ip} . {ip}"), ""),
-        Shared::Virtual(ip) => rules.element("virtualips", ip.to_string(), ""),
+        Shared::RejectsUnusedPorts(ip) => rules.element("virtualips", ip.to_string(), ""),
     }
 }

@@ -1,8 +1,8 @@
 //! Tests the nftables rules that Services compile to, on a fake firewall and in the kernel.
 //!
 //! The maps `services` and `nodeports` send a protocol, address and port to a chain such as
-//! `pick/2`, which picks one of two endpoints from the map of the same name. The map `refused` has
-//! the ports without endpoints.
+//! `pick/2`, which picks one of two endpoints from the map of the same name. The maps `refused` and
+//! `refusedports` have the Service ports and the node ports without endpoints.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use super::{DnsPorts, Firewall, HostPort, Nft, NodeProperties, Occupied, Service
 
 mod limits;
 
+/// Returns the properties of this node, `one`, at 192.0.2.1. The other node is at 192.0.2.2.
 pub(super) fn machine() -> NodeProperties {
     NodeProperties {
         node: "one".into(),
@@ -24,23 +25,22 @@ pub(super) fn machine() -> NodeProperties {
         zone: None,
         bridge_addresses: Arc::default(),
         unreachable_nodes: Arc::default(),
-        addresses: vec!["192.0.2.1".parse().unwrap()],
-        // Load balancers may not use `ports_in_use`, and external IPs may not use `occupied.ports`.
-        ports_in_use: [Port::tcp(81)].into(),
+        listed_addresses: vec!["192.0.2.1".parse().unwrap()],
+        ports_denied_to_balancers: [Port::tcp(81)].into(),
         reserved_ports: [Port::tcp(10250)].into(),
         api_ports: [Port::tcp(6443)].into(),
         occupied: Occupied {
-            machines: Arc::new(
+            machine_ips: Arc::new(
                 ["192.0.2.1", "192.0.2.2"]
                     .map(|ip| ip.parse().unwrap())
                     .into(),
             ),
-            ports: [("192.0.2.1".parse().unwrap(), Port::tcp(443))].into(),
+            program_ports: [("192.0.2.1".parse().unwrap(), Port::tcp(443))].into(),
             node_ports: [Port::tcp(31000)].into(),
             ..Default::default()
         },
-        // The machine's addresses that its Node object does not list, each with a port in use.
-        other_addresses: [
+        // Each address has one port that a program uses.
+        unlisted_addresses: [
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
             ("127.0.0.1", 22),
@@ -63,20 +63,20 @@ pub(super) fn machine() -> NodeProperties {
     }
 }
 
-/// Returns a Service with one port. `more` adds to its spec, or replaces parts of it.
-pub(super) fn service(name: &str, more: Value) -> Value {
+/// Returns a Service with one port. `extra_spec` adds to its spec, or replaces parts of it.
+pub(super) fn service(name: &str, extra_spec: Value) -> Value {
     let mut spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}]});
     spec.as_object_mut()
         .unwrap()
-        .extend(more.as_object().cloned().unwrap());
+        .extend(extra_spec.as_object().cloned().unwrap());
     json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})
 }
 
 /// Returns a LoadBalancer Service with the addresses `ips`, to which the control plane has granted
 /// the ports 80 and 81. `reason` is `PoolAddress` for addresses from a pool, `NodeAddresses` for
 /// the nodes' addresses, and anything else for addresses that another controller assigned.
-fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
-    let mut service = service("a", more);
+fn balancer(reason: &str, ips: &[&str], extra_spec: Value) -> Value {
+    let mut service = service("a", extra_spec);
     service["spec"]["type"] = json!("LoadBalancer");
     let ingress = Vec::from_iter(ips.iter().map(|ip| json!({"ip": ip})));
     service["status"] = json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": "caravel.io/LoadBalancer",
@@ -105,13 +105,17 @@ fn sync(
     objects: &[Value],
     host_ports: &[HostPort],
 ) -> bool {
-    proxy.catalog.replace_services(having(objects, "spec"));
-    proxy.catalog.replace_slices(having(objects, "addressType"));
+    proxy
+        .catalog
+        .replace_services(decode_those_with(objects, "spec"));
+    proxy
+        .catalog
+        .replace_slices(decode_those_with(objects, "addressType"));
     proxy.sync(&machine(), host_ports).unwrap()
 }
 
 /// Decodes the objects that have `field`, which tells their kind.
-fn having<T: k8s_openapi::serde::de::DeserializeOwned>(
+fn decode_those_with<T: k8s_openapi::serde::de::DeserializeOwned>(
     objects: &[Value],
     field: &str,
 ) -> Vec<Arc<T>> {
@@ -139,7 +143,7 @@ fn firewall_for(objects: &[Value], host_ports: &[HostPort]) -> FakeFirewall {
 /// services: tcp . 10.43.0.5 . 80 goto pick/1
 /// pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
 /// ```
-fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
+fn rules_as_text(objects: &[Value], host_ports: &[HostPort]) -> String {
     let without_objects = firewall_for(&[], &[]).tables;
     let mut lines = Vec::new();
     for (family, table) in &firewall_for(objects, host_ports).tables {
@@ -162,9 +166,9 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
 
 #[test]
 fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
-    // The endpoint is 192.0.2.2 on node `two`. `node` is the node for which WireGuard requires that
-    // IP to be replaced by the bridge address 10.42.2.1.
-    for (node, port, expected) in [
+    // The endpoint is 192.0.2.2 on node `two`. `bridge_addresses` maps that IP to 10.42.2.1, but
+    // only for `bridged_node`.
+    for (bridged_node, port, expected) in [
         ("two", 8080, "10.42.2.1 . 8080"),
         // Another node's mapping does not apply.
         ("three", 8080, "192.0.2.2 . 8080"),
@@ -175,7 +179,8 @@ fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
         endpoints["ports"][0]["port"] = json!(port);
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, &[service("a", json!({})), endpoints], &[]);
-        let bridges = serde_json::from_value(json!({node: {"192.0.2.2": "10.42.2.1"}})).unwrap();
+        let bridges =
+            serde_json::from_value(json!({bridged_node: {"192.0.2.2": "10.42.2.1"}})).unwrap();
         let with_bridges = NodeProperties {
             bridge_addresses: Arc::new(bridges),
             ..machine()
@@ -184,7 +189,7 @@ fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
         let tables = proxy.firewall.tables.values();
         let picked = tables.filter_map(|table| table.maps.get("pick/1"));
         let found: String = picked.flat_map(|map| map.values().cloned()).collect();
-        assert_eq!(found, expected, "{node} {port}");
+        assert_eq!(found, expected, "{bridged_node} {port}");
     }
 }
 
@@ -257,13 +262,15 @@ fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
     assert_eq!(proxy.firewall, before);
 }
 
-/// Returns the test cases: a label, the Services and slices, and the expected output of `text`.
+/// Returns the test cases: a label, the Services and slices, and the expected `rules_as_text`.
 ///
 /// - `port/…` is the chain of a node port, and `ext/…` that of an external address. `fw/…` first
 ///   checks the client against the allowed ranges in `sources/…`.
 /// - With session affinity, `draw` picks an endpoint's IP for a new client, and `sticky` translates
 ///   the remembered IP to an endpoint. `10800s` is the default time for which it is remembered.
 /// - Names with `-port` are for node ports, and those with `-local` have only local endpoints.
+/// - `iifname != caravel-wg` matches a packet that did not arrive through WireGuard, and
+///   `fib saddr type local` one that the node itself sent.
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     let plain = || service("a", json!({}));
@@ -361,7 +368,9 @@ services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
 ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
 fw/ns/a/tcp/80: jump sources/ns/a; goto ext/ns/a/tcp/80
 sources/ns/a: ip saddr 198.51.100.0/24 return; drop"),
-        // These Services have no endpoints, so an address that is served appears in `refused`.
+        // These Services have no endpoints, so a served address appears in `refused`, and the chain
+        // `ext/…` is empty. Of the unlisted addresses in `machine()`, 198.51.100.1 is not served
+        // because its port 80 is in use, and 198.18.0.1 because it is public.
         ("a load balancer is served on each of the machine's addresses where its port is free", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 127.0.0.1 . 80 goto no-endpoint
@@ -380,6 +389,7 @@ ext/ns/a/tcp/80: "),
         ("a port that was not granted is not served", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 22}]}))],
             "refused: tcp . 10.43.0.5 . 22 goto no-endpoint"),
         ("the unspecified address is ignored", vec![balancer("Other", &["0.0.0.0"], json!({}))], refused),
+        // `machine()` has port 81 in `ports_denied_to_balancers`.
         ("a port that a program on the machine uses is not served", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
             "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
         ("an external IP does not take a cluster IP",
@@ -401,13 +411,15 @@ fn host_ports() -> [HostPort; 2] {
 
 #[test]
 fn services_become_rules() {
-    for (what, objects, expected) in cases() {
-        assert_eq!(text(&objects, &[]), expected, "{what}");
+    for (label, objects, expected) in cases() {
+        assert_eq!(rules_as_text(&objects, &[]), expected, "{label}");
     }
 }
 
 #[test]
 fn a_host_port_is_open_in_both_families() {
+    // `anyhostports` matches on all addresses except loopback, and `hostports` on one address. A
+    // chain's name may not contain colons, so it has `fd42..9` for fd42::9.
     let expected = "\
 anyhostports: tcp . 8081 goto host/tcp/8081/10.42.1.9/80
 hairpins: 10.42.1.9 . 10.42.1.9
@@ -416,7 +428,7 @@ host/tcp/8081/10.42.1.9/80: meta l4proto tcp dnat to 10.42.1.9:80
 anyhostports: tcp . 8081 goto host/tcp/8081/fd42..9/80
 hairpins: fd42::9 . fd42::9
 host/tcp/8081/fd42..9/80: meta l4proto tcp dnat to [fd42::9]:80";
-    assert_eq!(text(&[], &host_ports()), expected);
+    assert_eq!(rules_as_text(&[], &host_ports()), expected);
 }
 
 #[test]
@@ -451,15 +463,18 @@ fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
     };
     let (mut services, mut slices) = (vec![None; 4], vec![None; 4]);
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
-    let mut node = machine();
+    let mut properties = machine();
     for step in 0..1000 {
-        let n = random_below(4);
-        let name = format!("s{n}");
+        let slot = random_below(4);
+        let name = format!("s{slot}");
         match random_below(7) {
             // Delete a Service.
-            0 => services[n] = None,
+            0 => services[slot] = None,
             // Take or free port 80, which decides whether load balancers are served on this node.
-            1 => node.ports_in_use = [Port::tcp(80 + random_below(2) as u16)].into(),
+            1 => {
+                properties.ports_denied_to_balancers =
+                    [Port::tcp(80 + random_below(2) as u16)].into()
+            }
             // Write a Service. Its addresses and node port come from small ranges, so they collide.
             2 | 3 => {
                 let policy = ["Local", "Cluster"][random_below(2)];
@@ -469,23 +484,23 @@ fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
                 let reason = ["PoolAddress", "NodeAddresses"][random_below(2)];
                 let mut object = balancer(reason, &["192.0.2.1"], spec);
                 object["metadata"]["name"] = json!(name);
-                services[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
+                services[slot] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
             // Write a slice with up to three endpoints. Sometimes it moves to another Service.
             4 | 5 => {
                 let other = random_below(4);
-                let owner = if random_below(3) == 2 { other } else { n };
+                let owner = if random_below(3) == 2 { other } else { slot };
                 let addresses = &["10.42.2.2", "10.42.1.2", "10.42.1.3"][random_below(4)..];
                 let mut object = slice(&format!("s{owner}"), addresses);
                 object["metadata"]["name"] = json!(name);
-                slices[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
+                slices[slot] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
             // Change which ports and addresses are denied to external IPs.
             _ => {
                 let port = Port::tcp(80 + random_below(2) as u16);
-                node.occupied.ports = [([192, 0, 2, 1].into(), port)].into();
+                properties.occupied.program_ports = [([192, 0, 2, 1].into(), port)].into();
                 let address = [192, 0, 2, random_below(4) as u8];
-                node.occupied.machines = Arc::new([address.into()].into());
+                properties.occupied.machine_ips = Arc::new([address.into()].into());
             }
         }
         let mut fresh = ServiceProxy::new(FakeFirewall::default());
@@ -495,8 +510,10 @@ fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
         let is_list = random_below(10) == 0;
         if !is_list {
             let name = ObjectName::new("ns", name);
-            proxy.catalog.set_service(name.clone(), services[n].clone());
-            proxy.catalog.set_slice(name, slices[n].clone());
+            proxy
+                .catalog
+                .set_service(name.clone(), services[slot].clone());
+            proxy.catalog.set_slice(name, slices[slot].clone());
         }
         for (proxy, is_list) in [(&mut proxy, is_list), (&mut fresh, true)] {
             if is_list {
@@ -507,7 +524,7 @@ fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
                     .catalog
                     .replace_slices(slices.iter().flatten().cloned().collect());
             }
-            proxy.sync(&node, ports).unwrap();
+            proxy.sync(&properties, ports).unwrap();
         }
         assert_eq!(proxy.firewall, fresh.firewall, "step {step}");
     }
@@ -575,7 +592,7 @@ fn ports_that_a_gateway_shares_with_the_ingress_proxy_get_no_dnat() {
         "b",
         json!({"clusterIP": "10.43.0.6", "externalIPs": ["192.0.2.1"]}),
     );
-    let rules = text(&[gateway, rival], &[]);
+    let rules = rules_as_text(&[gateway, rival], &[]);
     // Ports 80 and 443 must reach the Ingress proxy, so neither Service may redirect them.
     let is_translated = [80, 443, 8443].map(|port| rules.contains(&format!("192.0.2.1 . {port} ")));
     assert_eq!(is_translated, [false, false, true], "{rules}");

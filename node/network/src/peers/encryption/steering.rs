@@ -24,52 +24,56 @@ pub struct Users {
 
 /// Returns rules to add to `table`, the table that drops unencrypted pod traffic. The table already
 /// has the chain `leaving`, and the sets `nodes-ip` and `nodes-ip6` with the nodes' IPs.
-/// `allowed_links` is the nftables set of links on which clear text is allowed.
+/// `pod_cidrs` are the ranges of all pods of the cluster. `allowed_links` is the nftables set of
+/// links on which clear text is allowed.
 ///
 /// A packet for a node's IP passes these chains:
 ///
-/// 1. `forwarded` or `sent` jumps to `steer`, after the Services' DNAT.
-/// 2. `steer` sets [`MARK`] on the first packet of a Service's or the Ingress proxy's connection.
-///    The mark makes the kernel route the packet to WireGuard.
+/// 1. `forwarded` or `sent` jumps to `steer`. Their priorities place them after the Services' DNAT.
+/// 2. `steer` sets [`MARK`], which makes the kernel route the packet to WireGuard. It has a rule
+///    for the first packet of a Service's connection, one for that of the Ingress proxy's
+///    connection, and one for all later packets.
 /// 3. `leaving` drops a marked packet that is about to leave on a link outside `allowed_links`.
 /// 4. `source` masquerades the connection to the address of this node's pod bridge, so that the
-///    reply passes through WireGuard too.
-///
-/// `steer` recognizes later packets by that address (`ct reply`), and marks them too. A connection
-/// therefore keeps the path on which it began.
-pub(super) fn rules(table: &str, cluster: Cidrs, allowed_links: &str, users: Users) -> String {
-    let mark = format!("meta mark set meta mark or {MARK:#x}");
+///    reply passes through WireGuard too. Its priority places it after the Services' masquerading.
+pub(super) fn rules(table: &str, pod_cidrs: Cidrs, allowed_links: &str, users: Users) -> String {
+    let set_mark = format!("meta mark set meta mark or {MARK:#x}");
     let is_marked = format!("meta mark & {MARK:#x} != 0");
-    // The Service rules set the mark `0x4000` on packets that are to be masqueraded.
+    // This `steer` rule matches a Service's connection. The Service rules set the bit 0x4000 to
+    // have a packet masqueraded, as for any client outside the pod range. A pod's packets need no
+    // mark, because their source address already selects WireGuard's routing table.
     let mut script = format!(
         "\
 add chain {table} steer
 add chain {table} forwarded {{ type filter hook prerouting priority dstnat + 20; }}
 add chain {table} sent {{ type route hook output priority -80; }}
 add chain {table} source {{ type nat hook postrouting priority srcnat + 10; }}
-add rule {table} steer ct status dnat meta mark & 0x4000 != 0 {mark}
+add rule {table} steer ct status dnat meta mark & 0x4000 != 0 {set_mark}
 "
     );
-    if let Some(user) = users.balancer {
-        script += &format!("add rule {table} sent meta skuid {user} return\n");
+    if let Some(user_id) = users.balancer {
+        script += &format!("add rule {table} sent meta skuid {user_id} return\n");
     }
-    if let Some(user) = users.ingress {
-        // Match only TCP: a UDP packet of the kernel's WireGuard can keep the socket, and so the
-        // user ID, of the packet that it encapsulates.
+    if let Some(user_id) = users.ingress {
+        // This `steer` rule matches the Ingress proxy's connection. It matches only TCP: a UDP
+        // packet of the kernel's WireGuard can keep the socket, and so the user ID, of the packet
+        // that it encapsulates.
         script += &format!(
-            "add rule {table} steer ct state new meta l4proto tcp meta skuid {user} {mark}\n"
+            "add rule {table} steer ct state new meta l4proto tcp meta skuid {user_id} {set_mark}\n"
         );
     }
-    for range in cluster.iter().map(|range| range.trunc()) {
-        let ip = Family::of(range.addr()).ip();
-        let to_node = format!("{ip} daddr @nodes-{ip}");
+    for pod_cidr in pod_cidrs.iter().map(|pod_cidr| pod_cidr.trunc()) {
+        let ip_keyword = Family::of(pod_cidr.addr()).ip();
+        let is_to_node = format!("{ip_keyword} daddr @nodes-{ip_keyword}");
+        // This `steer` rule matches the later packets. After masquerading, their replies go to the
+        // bridge's address, which is in `pod_cidr`. So a connection keeps its first path.
         script += &format!(
             "\
-add rule {table} forwarded {to_node} ct direction original jump steer
-add rule {table} sent {to_node} ct direction original jump steer
-add rule {table} steer ct reply {ip} daddr {range} {mark}
-add rule {table} leaving {to_node} {is_marked} oifname != {allowed_links} counter drop
-add rule {table} source {to_node} {is_marked} masquerade fully-random
+add rule {table} forwarded {is_to_node} ct direction original jump steer
+add rule {table} sent {is_to_node} ct direction original jump steer
+add rule {table} steer ct reply {ip_keyword} daddr {pod_cidr} {set_mark}
+add rule {table} leaving {is_to_node} {is_marked} oifname != {allowed_links} counter drop
+add rule {table} source {is_to_node} {is_marked} masquerade fully-random
 "
         );
     }

@@ -66,7 +66,7 @@ struct Outage {
 }
 
 /// The pod ranges of each node, by node name.
-pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
+pub(crate) type RangesByNode = BTreeMap<String, Vec<IpNet>>;
 
 /// The periodic work that is due in one call of `plan`. All unreachable nodes share it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,10 +94,10 @@ impl Outages {
         ranges_of: impl Fn(&str) -> Option<Vec<IpNet>>,
         has_new_rules: bool,
         now: Instant,
-    ) -> BTreeMap<Action, Ranges> {
+    ) -> BTreeMap<Action, RangesByNode> {
         self.start_outages(unreachable, &ranges_of, now);
         let due = self.take_due(unreachable, has_new_rules, now);
-        let mut plan = BTreeMap::<_, Ranges>::new();
+        let mut plan = BTreeMap::<_, RangesByNode>::new();
         self.nodes.retain(|node, outage| {
             let mut add = |action| {
                 let nodes = plan.entry(action).or_default();

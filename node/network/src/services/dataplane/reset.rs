@@ -2,12 +2,26 @@
 //! ends do not hang (ADR 89). A connection's *lost end* is on the unreachable node, and its other
 //! end is the *survivor*.
 //!
+//! [`Outages`] decides when each [`Action`] is due, and this module performs it:
+//!
+//! | When | Action | Effect |
+//! |---|---|---|
+//! | The rules avoid the node | `Redirect` | An unanswered SYN picks another endpoint. |
+//! | Throughout the outage | `Sample` | Conntrack's packet counters are read. |
+//! | After 8 s | `Reset` | The *silent* connections are reset. |
+//! | The Node is deleted | `ResetAll` | The *idle* connections are reset. |
+//! | The node has returned | `Verify` | Connections that a pod has forgotten are reset. |
+//!
+//! A connection is idle if its lost end has sent nothing since the previous sample. It is silent
+//! if, in addition, no packet from any pod on that node was seen recently.
+//!
 //! A valid reset needs a sequence number that only the survivor knows, so it takes three steps:
 //!
-//! - The pod's address is added to the nftables set `lost`, and the conntrack entry is deleted.
-//! - The survivor is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961).
-//! - That ACK counts as a new flow to an address in `lost`, so a rule rejects it with a TCP reset,
-//!   whose sequence number comes from the ACK.
+//! 1. The lost end's address is added to the nftables set `lost`, and the conntrack entry is
+//!    deleted.
+//! 2. The survivor is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961).
+//! 3. That ACK counts as a new flow to an address in `lost`, so a rule rejects it with a TCP reset,
+//!    whose sequence number comes from the ACK.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
@@ -23,14 +37,16 @@ use super::conntrack::{self, TcpFlow, TcpState, Tuple};
 use super::outages::last_endpoints::LastEndpoints;
 use super::outages::lost::LostPods;
 use super::outages::traffic::{Sample, Traffic};
-use super::outages::{Action, Outages, Ranges};
+use super::outages::{Action, Outages, RangesByNode};
 use crate::kernel::raw;
 use crate::nftables::syntax::Syntax as _;
 use crate::services::{Catalog, Firewall as _, Nft, NodeProperties, RuleDiff};
 
-/// The inputs of [`Connections::release`].
+/// The inputs of [`Connections::handle_outages`].
 pub struct Cluster<'a> {
+    /// The Services and their EndpointSlices.
     pub catalog: &'a Catalog,
+    /// This node's properties, which include the unreachable nodes.
     pub machine: &'a NodeProperties,
     /// Returns a node's pod ranges, or `None` if the Node was deleted.
     pub ranges_of: &'a dyn Fn(&str) -> Option<Vec<IpNet>>,
@@ -38,13 +54,13 @@ pub struct Cluster<'a> {
     pub slices: &'a dyn Fn() -> Vec<Arc<EndpointSlice>>,
 }
 
-/// The result of [`Connections::release`].
+/// The result of [`Connections::handle_outages`].
 #[derive(Default)]
-pub struct Released {
+pub struct OutageOutcome {
     /// The nodes that count as unreachable, but whose pods still exchange packets with this node.
     pub alive: BTreeSet<String>,
-    /// Whether the nftables table `caravel` was changed.
-    pub has_changed_table: bool,
+    /// Whether any connection was reset. A reset changes the set `lost`, and so the nftables table.
+    pub has_reset_connections: bool,
 }
 
 /// The connections with the pods of unreachable nodes.
@@ -58,14 +74,14 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Returns the interval at which to call [`Self::release`], unless nothing is left to do.
+    /// Returns the interval at which to call [`Self::handle_outages`], or `None` without outages.
     pub fn period(&self) -> Option<Duration> {
         self.outages.period(Instant::now())
     }
 
-    /// Redirects, resets or verifies the connections for which that is due. The Service rules must
-    /// already avoid the unreachable nodes. `has_new_rules` says whether they have just changed.
-    pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
+    /// Performs the actions that are due now. The Service rules must already avoid the unreachable
+    /// nodes. `has_new_rules` says whether those rules have just changed.
+    pub fn handle_outages(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> OutageOutcome {
         let unreachable = &cluster.machine.unreachable_nodes;
         let plan = self.outages.plan(
             unreachable,
@@ -73,22 +89,20 @@ impl Connections {
             has_new_rules,
             Instant::now(),
         );
-        let mut released = Released::default();
+        let mut outcome = OutageOutcome::default();
         for (&action, nodes) in &plan {
             let lost_pods = || LostPods::new(nodes, cluster.catalog, cluster.machine);
             let result = match action {
-                // Send the connections that are still in their handshake to another endpoint.
                 Action::Redirect => redirect(&lost_pods()),
-                // Read the packet counters, and reset the connections that get no packets.
+                // A reset needs a fresh sample, so this arm also performs `Reset` and `ResetAll`.
                 Action::Sample => self.sample(&lost_pods(), nodes).and_then(|sample| {
-                    let connections = to_reset(&sample, &plan, cluster);
-                    released.alive = sample.alive;
-                    released.has_changed_table = !connections.is_empty();
+                    let connections = connections_to_reset(&sample, &plan, cluster);
+                    outcome.alive = sample.alive;
+                    outcome.has_reset_connections = !connections.is_empty();
                     reset(&connections)
                 }),
-                // These are always planned with `Sample`, whose arm performs them.
+                // A plan with one of these always has a `Sample` too, which performs them above.
                 Action::Reset | Action::ResetAll => Ok(()),
-                // Test the connections with a node that has returned.
                 Action::Verify => verify(&lost_pods()),
             };
             if let Err(error) = result {
@@ -96,11 +110,12 @@ impl Connections {
             }
         }
         self.traffic.retain(unreachable);
-        released
+        outcome
     }
 
-    /// Reads the packet counters of the connections with these nodes, without deleting any.
-    fn sample(&mut self, lost_pods: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
+    /// Reads the packet counters of the connections with these nodes, and compares them with the
+    /// earlier samples.
+    fn sample(&mut self, lost_pods: &LostPods, nodes: &RangesByNode) -> io::Result<Sample> {
         let mut sample = Sample {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
             ..Sample::default()
@@ -113,18 +128,17 @@ impl Connections {
     }
 }
 
-/// Returns the original tuple and the surviving end's tuple of each connection to reset.
-fn to_reset(
+/// Selects the connections that `plan` says to reset, in the form that [`reset`] takes. A *tuple*
+/// is the source and destination of the packets in one direction.
+fn connections_to_reset(
     sample: &Sample,
-    plan: &BTreeMap<Action, Ranges>,
+    plan: &BTreeMap<Action, RangesByNode>,
     cluster: &Cluster<'_>,
 ) -> Vec<(Tuple, Tuple)> {
     let is_due = |action, node: &str| {
         plan.get(&action)
             .is_some_and(|nodes| nodes.contains_key(node))
     };
-    // `Reset` is cautious: it takes a connection only if the whole node has been `silent` for a
-    // while. `ResetAll` is for a deleted Node, and takes any that was `idle` since the last sample.
     let mut due = Vec::new();
     for (action, flows) in [
         (Action::Reset, &sample.silent),
@@ -154,26 +168,26 @@ fn to_reset(
 /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new endpoint.
 fn redirect(lost_pods: &LostPods) -> io::Result<()> {
     conntrack::delete_tcp_flows_if(|flow| {
-        flow.state == TcpState::Connecting && lost_pods.end(flow).is_some()
+        flow.state == TcpState::Connecting && lost_pods.lost_end_of(flow).is_some()
     })
 }
 
-/// Resets the connections. Each is a pair of its original tuple, which identifies the conntrack
-/// entry, and the tuple of the packets that its survivor sends.
+/// Resets the connections. Each is given as two tuples: that of its first packet, which identifies
+/// the conntrack entry, and that of the packets that its survivor sends.
 fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
     if connections.is_empty() {
         return Ok(());
     }
     let (originals, survivors): (HashSet<Tuple>, Vec<Tuple>) = connections.iter().copied().unzip();
     // Fill the set `lost` first, or a retransmission would recreate the conntrack entry.
-    Nft.apply(&rejection(&survivors))
+    Nft.apply(&add_to_lost_set_script(&survivors))
         .map_err(io::Error::other)?;
     conntrack::delete_tcp_flows_if(|flow| originals.contains(&flow.original))?;
     tracing::info!(
         count = survivors.len(),
         "reset connections to unreachable nodes"
     );
-    challenge(&survivors)
+    provoke_acks(&survivors)
 }
 
 /// Checks the connections with a node that is reachable again, by making each survivor send an ACK.
@@ -182,12 +196,12 @@ fn verify(lost_pods: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
     for_each_flow(|flow| {
         if flow.state == TcpState::Open
-            && let Some(end) = lost_pods.end(flow)
+            && let Some(end) = lost_pods.lost_end_of(flow)
         {
             survivors.push(end.survivor(flow));
         }
     })?;
-    challenge(&survivors)
+    provoke_acks(&survivors)
 }
 
 /// Visits all TCP flows in conntrack, and deletes none.
@@ -198,8 +212,8 @@ fn for_each_flow(mut visit: impl FnMut(&TcpFlow)) -> io::Result<()> {
     })
 }
 
-/// Builds the script that adds the survivors' peers to the set `lost`.
-fn rejection(survivors: &[Tuple]) -> RuleDiff {
+/// Builds the script that adds the addresses of the connections' lost ends to the set `lost`.
+fn add_to_lost_set_script(survivors: &[Tuple]) -> RuleDiff {
     let destinations = BTreeSet::from_iter(survivors.iter().map(|tuple| tuple.destination.ip()));
     let mut script = String::new();
     for ip in destinations {
@@ -216,7 +230,7 @@ fn rejection(survivors: &[Tuple]) -> RuleDiff {
 }
 
 /// Sends each survivor a forged SYN-ACK from its peer, which makes it send a challenge ACK.
-fn challenge(survivors: &[Tuple]) -> io::Result<()> {
+fn provoke_acks(survivors: &[Tuple]) -> io::Result<()> {
     for family in Family::BOTH {
         let mut tuples = survivors
             .iter()

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use caravel_net::Family;
 
-use super::ruleset::{Picker, RuleSet, Shared, Sticky};
+use super::ruleset::{AffinityChain, Picker, RuleSet, Shared};
 use crate::nftables::syntax::Syntax as _;
 use crate::services::endpoints::Endpoint;
 
@@ -97,9 +97,9 @@ pub(crate) fn declare_draw(rules: &mut RuleSet, picker: Picker, family: Family) 
     rules.chains.insert(name, vec![rule]);
 }
 
-// A `Sticky` identifies the chain that does the two lookups. Destinations share that chain if they
-// have the same namespace, affinity timeout and `Picker`.
-impl Sticky {
+// An `AffinityChain` identifies the chain that does the two lookups. Destinations share that chain
+// if they have the same namespace, affinity timeout and `Picker`.
+impl AffinityChain {
     fn name(&self) -> String {
         format!(
             "{}/{}/{}s",
@@ -183,9 +183,9 @@ impl Sticky {
         let verdict = format!("goto {}", self.name());
         // Record the shared chains and maps that this destination needs.
         rules.shared.extend([
-            Shared::Draw(self.picker),
-            Shared::Affinity(self.namespace.clone()),
-            Shared::Sticky(self),
+            Shared::AffinityPicker(self.picker),
+            Shared::AffinityClients(self.namespace.clone()),
+            Shared::AffinityChain(self),
         ]);
         verdict
     }

@@ -122,7 +122,7 @@ fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
     for (ip, port, as_external, as_balancer, is_reported) in cases {
         let ports = json!([{"port": port}]);
         let is_served = |service: &Value| {
-            let rules = text(std::slice::from_ref(service), &[]);
+            let rules = rules_as_text(std::slice::from_ref(service), &[]);
             rules.contains(&format!("{ip} . {port}"))
         };
         let external = service("a", json!({"ports": ports, "externalIPs": [ip]}));
@@ -133,7 +133,7 @@ fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
         assert_eq!(problems.len(), usize::from(is_reported), "{ip}:{port}");
     }
     let node_port = service("a", json!({"ports": [{"port": 80, "nodePort": 10250}]}));
-    assert!(!text(&[node_port], &[]).contains("10250"));
+    assert!(!rules_as_text(&[node_port], &[]).contains("10250"));
 }
 
 /// A Service with one endpoint, which competes for port 80 of an external IP.
@@ -194,7 +194,7 @@ fn endpoint_of(proxy: &ServiceProxy<FakeFirewall>, ip: &str) -> Option<String> {
 #[test]
 fn an_external_ip_conflict_is_won_by_the_earliest_claim() {
     let mut machine = machine();
-    let node_ip = machine.addresses[0];
+    let node_ip = machine.listed_addresses[0];
     machine.occupied.ingress_ports = [(node_ip, caravel_net::Port::tcp(80))].into();
     machine.occupied.pool_addresses = [([203, 0, 113, 9].into(), NEWER.namespace.into())].into();
     let node_ip = node_ip.to_string();
@@ -271,7 +271,7 @@ fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied(
         ids_served_after_sync(&mut proxy),
         [of_other_namespace, small, new]
     );
-    assert!(proxy.declined().is_empty());
+    assert!(proxy.unserved().is_empty());
 
     // When `a/old` returns, it displaces `a/new` again.
     put_service(&mut proxy, "a/old", huge(old));
@@ -279,12 +279,12 @@ fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied(
         ids_served_after_sync(&mut proxy),
         [of_other_namespace, small, old]
     );
-    let declined = Vec::from_iter(proxy.declined().into_keys());
-    assert_eq!(declined, ["a/new"]);
+    let unserved = Vec::from_iter(proxy.unserved().into_keys());
+    assert_eq!(unserved, ["a/new"]);
 }
 
 #[test]
-fn the_declined_services_of_both_ip_families_are_reported() {
+fn the_unserved_services_of_both_ip_families_are_reported() {
     // Each Service asks for a node port that the machine reserves.
     let conflicting = |name: &str, ips: &[&str]| {
         let ports = json!([{"port": 80, "nodePort": 10250}]);
@@ -296,8 +296,8 @@ fn the_declined_services_of_both_ip_families_are_reported() {
         conflicting("ipv4", &["10.43.0.6"]),
         conflicting("ipv6", &["fd43::7"]),
     ]);
-    let declined = Vec::from_iter(proxy.declined().into_keys());
-    assert_eq!(declined, ["ns/dual", "ns/ipv4", "ns/ipv6"]);
+    let unserved = Vec::from_iter(proxy.unserved().into_keys());
+    assert_eq!(unserved, ["ns/dual", "ns/ipv4", "ns/ipv6"]);
 }
 
 #[test]

@@ -2,7 +2,15 @@
 //! alive after all.
 //!
 //! The unreachable node is named `two`, and its pods, in 10.42.2.0/24, are *lost*. A *flow* is
-//! conntrack's entry for a connection.
+//! conntrack's entry for a connection, and a *sample* is one pass over all flows. The first sample
+//! only records the flows' packet counters. Each later sample finds these:
+//!
+//! - A flow is *idle* if its lost pod has sent nothing since the previous sample.
+//! - An idle flow is also *silent*, and may be reset, if no packet from any lost pod was seen since
+//!   the first sample, or if the last one is at least 130 s old.
+//! - The node is *alive* if packets evidently pass in both directions: a new flow has completed its
+//!   handshake, or a flow got packets in five consecutive samples. Four are not enough, because a
+//!   pod that receives nothing still retransmits.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,11 +60,7 @@ fn lost_pods() -> LostPods {
     }
 }
 
-/// Shows `flows` to `traffic` as one pass over conntrack's table. The first sample only records the
-/// packet counters. Later samples classify the flows:
-///
-/// - `idle`: the flow's lost pod has sent nothing since the previous sample.
-/// - `silent`: no packet from any lost pod was seen in the last 130 s, so the flow may be reset.
+/// Takes a sample at `time`, as if conntrack had exactly these flows.
 fn take_sample(traffic: &mut Traffic, time: Duration, flows: &[TcpFlow]) -> Sample {
     let mut sample = Sample {
         time,
@@ -85,7 +89,7 @@ fn only_connections_with_a_lost_pod_have_a_survivor() {
     for (case, client, dialed, server, expected) in cases {
         let flow = open_flow(client, dialed, server);
         let survivor = lost_pods()
-            .end(&flow)
+            .lost_end_of(&flow)
             .map(|end| end.survivor(&flow).source.ip());
         assert_eq!(survivor, expected.map(ip), "{case}");
     }
@@ -95,39 +99,44 @@ fn only_connections_with_a_lost_pod_have_a_survivor() {
 fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive() {
     // This flow is in every sample, and never gets a packet.
     let bystander = open_flow("10.42.1.9", "10.43.0.6", "10.42.2.9");
-    let pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
-    let host = open_flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
+    let to_pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let to_host_network = open_flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
     let unanswered = TcpFlow {
         is_assured: false,
-        ..pod
+        ..to_pod
     };
     // Columns: the case, the flow, its history, the number of silent flows at the end (which may
     // include `bystander`), and whether the node is alive.
     //
-    // The history has one character for each sample: a digit for the server's packets so far, `?`
-    // if conntrack has no counters, or `-` while the flow does not exist.
+    // The history has one character for each sample. A digit is the total of the packets from the
+    // lost pod, so "1122" means one new packet in the third sample. `?` means that conntrack does
+    // not count them, and `-` that the flow does not exist yet.
+    //
+    // All samples are taken at time zero, so a packet never becomes 130 s old.
     #[rustfmt::skip] // a table
     let cases = [
-        ("silence", pod, "1111111", 2, false),
+        ("silence", to_pod, "1111111", 2, false),
         // One new packet, in the third sample, prevents the reset of both flows.
-        ("one packet", pod, "1122222", 0, false),
-        // Retransmissions can appear in four consecutive samples, so being alive takes five.
-        ("retransmissions", pod, "12345556666666", 0, false),
-        ("a stream", pod, "123456", 0, true),
-        ("a new handshake", pod, "--1", 0, true),
+        ("one packet", to_pod, "1122222", 0, false),
+        // The counter rises in only four consecutive samples, and once more after a pause.
+        ("retransmissions", to_pod, "12345556666666", 0, false),
+        // The counter rises in five consecutive samples.
+        ("a stream", to_pod, "123456", 0, true),
+        ("a new handshake", to_pod, "--1", 0, true),
         ("a new flow without a handshake", unanswered, "--0", 1, false),
         // A flow without counters is never silent, so only `bystander` is.
-        ("no counters", pod, "???", 1, false),
+        ("no counters", to_pod, "???", 1, false),
         // A hostNetwork pod's packets protect its own flow, but say nothing about other pods.
-        ("a stream from the host's network", host, "123456", 1, false),
-        ("a new handshake with the host's network", host, "--1", 1, false),
+        ("a stream from the host's network", to_host_network, "123456", 1, false),
+        ("a new handshake with the host's network", to_host_network, "--1", 1, false),
     ];
-    for (case, flow, history, silent, is_alive) in cases {
+    for (case, flow, history, silent_flows, is_alive) in cases {
         let mut traffic = Traffic::default();
         let mut sample = Sample::default();
         for (index, symbol) in history.chars().enumerate() {
             let mut flows = vec![bystander];
             if symbol != '-' {
+                // The client keeps sending, but only the lost pod's packets matter.
                 let from_client = Some(index as u64);
                 let from_server = symbol.to_digit(10).map(u64::from);
                 let packets = [from_client, from_server];
@@ -135,13 +144,13 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
             }
             sample = take_sample(&mut traffic, Duration::ZERO, &flows);
         }
-        assert_eq!(sample.silent.len(), silent, "{case}");
+        assert_eq!(sample.silent.len(), silent_flows, "{case}");
         assert_eq!(!sample.alive.is_empty(), is_alive, "{case}");
 
         // Once no node is unreachable any more, the earlier samples are forgotten.
         traffic.retain(&BTreeSet::new());
         sample = Sample::default();
-        traffic.visit(&pod, &lost_pods(), &mut sample);
+        traffic.visit(&to_pod, &lost_pods(), &mut sample);
         assert!(
             sample.alive.is_empty() && sample.silent.is_empty(),
             "{case}"
@@ -151,28 +160,28 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
 
 #[test]
 fn a_single_packet_prevents_resets_only_for_a_while() {
-    let pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let to_pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
     let uncounted = TcpFlow {
         packets: [None; 2],
         ..open_flow("10.42.1.9", "10.43.0.6", "10.42.2.9")
     };
     let mut traffic = Traffic::default();
-    // `received` is the server's packets so far. `silent` and `idle` are numbers of flows.
-    for (second, received, silent, idle) in [
+    // `received` is the total of the packets from the lost pod of `to_pod`.
+    for (second, received, silent_flows, idle_flows) in [
         // The first sample only records the counters.
         (0, 1, 0, 0),
-        // `pod` gets a packet, so only `uncounted` is idle.
+        // `to_pod` gets a packet, so only `uncounted` is idle.
         (1, 2, 0, 1),
         // The packet is 129 s old, so both flows are idle and neither is silent.
         (130, 2, 0, 2),
-        // The packet is now 130 s old, so `pod` is silent. `uncounted` never becomes silent.
+        // The packet is now 130 s old, so `to_pod` is silent. `uncounted` never becomes silent.
         (131, 2, 1, 2),
     ] {
         let packets = [Some(1), Some(received)];
-        let flows = [TcpFlow { packets, ..pod }, uncounted];
+        let flows = [TcpFlow { packets, ..to_pod }, uncounted];
         let sample = take_sample(&mut traffic, Duration::from_secs(second), &flows);
-        assert_eq!(sample.silent.len(), silent, "{second}");
-        assert_eq!(sample.idle.len(), idle, "{second}");
+        assert_eq!(sample.silent.len(), silent_flows, "{second}");
+        assert_eq!(sample.idle.len(), idle_flows, "{second}");
     }
 }
 
@@ -216,6 +225,7 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
     catalog.replace_services(vec![Arc::new(from_value(service_a).unwrap())]);
     // `near` is a pod on this node, and `far` is a pod on the unreachable node.
     let [near, far] = ["10.42.1.2", "10.42.2.2"];
+    // The arguments are the client, the address that it dialed, and the server.
     let through_a = open_flow(near, "10.43.0.5", far);
     let direct = open_flow(near, far, far);
     let inbound = open_flow(far, near, near);
@@ -233,8 +243,8 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
         (&[far, near], &[far], direct, true),
         (&[], &[far, near], direct, false),
         (&[], &[], direct, false),
-        // A client on the unreachable node cannot reach this node either, so a reset helps only if
-        // the Service has an endpoint on another node.
+        // The client `far` cannot reach any pod on this node. So a reset helps only if the Service
+        // has an endpoint that is not on this node, even one on the unreachable node.
         (&[near, "10.42.1.3"], &[], inbound, true),
         (&[near, far], &[], inbound, false),
     ];
@@ -245,9 +255,9 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
         ]
         .map(|json| Arc::new(from_value(json).unwrap()));
         let servers = [flow.reply.source.ip()].into();
-        let kept = LastEndpoints::new(&servers, &slices, &catalog, &machine);
+        let last_endpoints = LastEndpoints::new(&servers, &slices, &catalog, &machine);
         assert_eq!(
-            kept.contains(&flow),
+            last_endpoints.contains(&flow),
             is_kept,
             "{endpoints_of_a:?} {endpoints_of_headless:?}"
         );

@@ -1,7 +1,7 @@
 //! Finds the *lost* end of a TCP connection, which is the end (client or server) that is a pod on
 //! an unreachable node. The other end is the *survivor*. This module does no I/O.
 //!
-//! `LostPods::end` recognizes a lost pod in two ways:
+//! `LostPods::lost_end_of` recognizes a lost pod in two ways:
 //!
 //! - Its IP is in the pod range of an unreachable node. Only the built-in pod network provides
 //!   such ranges.
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use caravel_net::Family;
 use ipnet::IpNet;
 
-use super::Ranges;
+use super::RangesByNode;
 use crate::services::dataplane::conntrack::{TcpFlow, Tuple};
 use crate::services::{Catalog, NodeProperties};
 
@@ -64,7 +64,7 @@ pub(in crate::services) struct LostPods {
 impl LostPods {
     /// `nodes` has the pod ranges of each unreachable node, `catalog` has every Service with its
     /// endpoints, and `machine` describes this node.
-    pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &NodeProperties) -> Self {
+    pub fn new(nodes: &RangesByNode, catalog: &Catalog, machine: &NodeProperties) -> Self {
         let endpoints = endpoints_on(nodes, catalog);
         let mut ranges = Vec::new();
         for (node, pod_ranges) in nodes {
@@ -78,7 +78,7 @@ impl LostPods {
     }
 
     /// Returns the lost end of a connection, if it has one.
-    pub fn end(&self, flow: &TcpFlow) -> Option<LostEnd> {
+    pub fn lost_end_of(&self, flow: &TcpFlow) -> Option<LostEnd> {
         // For a connection to a Service, `dialed` is the Service's IP and `server` the endpoint's.
         let server = flow.reply.source.ip();
         let client = flow.original.source.ip();
@@ -109,7 +109,7 @@ impl LostPods {
 }
 
 /// Returns the Services' endpoints on `nodes`, keyed by the cluster IP and the endpoint's IP.
-fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr), LostEnd> {
+fn endpoints_on(nodes: &RangesByNode, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr), LostEnd> {
     let mut endpoints = BTreeMap::new();
     for service in catalog.all.values() {
         for cluster_ip in service.cluster_ips() {
@@ -122,7 +122,7 @@ fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr),
                     node: node_name.as_str().into(),
                     is_server: true,
                     // A node without pod ranges uses a CNI plugin. On other nodes, only
-                    // `hostNetwork` pods use this entry, because `LostPods::end` tries the ranges
+                    // `hostNetwork` pods use this entry, because `lost_end_of` tries the ranges
                     // first.
                     shows_pod_network_works: pod_ranges.is_empty(),
                 };

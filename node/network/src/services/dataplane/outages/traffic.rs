@@ -105,7 +105,7 @@ impl Traffic {
                     sample.silent.push((*flow, tracked.end.clone()));
                 }
             }
-        } else if let Some(end) = lost.end(flow) {
+        } else if let Some(end) = lost.lost_end_of(flow) {
             let has_baseline = self.nodes.contains(&*end.node);
             if has_baseline {
                 // The connection is newer than the baseline, so a completed handshake shows that
