@@ -264,7 +264,7 @@ impl Network {
             network: self.bridge.subscribe(),
             services: self.inputs.services.store(),
             // The ports to which the Service rules send DNS queries.
-            translated_to: self.inputs.residents.translated_to.clone(),
+            applied_dns_ports: self.inputs.residents.translated_to.clone(),
             health: self.inputs.health.clone(),
         };
         Component::restarting("network-readiness", inputs, Readiness::run)
@@ -295,7 +295,7 @@ impl Network {
             rules_changed: self.rules_changed.clone(),
             facts: self.facts.clone(),
             announcements: self.announcements.clone(),
-            translated_to: self.inputs.residents.translated_to.clone(),
+            applied_dns_ports: self.inputs.residents.translated_to.clone(),
             annotations: self.inputs.annotations.clone(),
             events: self.inputs.events.clone(),
             health: self.inputs.health.clone(),

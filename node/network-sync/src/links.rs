@@ -359,7 +359,7 @@ impl Reconciler<'_> {
         // of each pod range.
         let has_gateways = plugin_host::has_gateways(wanted.ranges, &self.uplink);
         let gateway_ranges = has_gateways.then_some(wanted.ranges);
-        let has_changed = publish(&inputs.facts.gateway_ranges, gateway_ranges);
+        let has_changed = publish(&inputs.facts.ranges_with_local_gateway, gateway_ranges);
         if has_changed {
             inputs.rules_changed.notify_one();
         }

@@ -154,7 +154,7 @@ impl PeerProbes {
     /// The Service proxy reports the unreachable nodes whose pods still exchange packets with this
     /// node. Those nodes no longer count as unreachable.
     fn note_pod_traffic(&self, detector: &mut Detector, addresses: &Addresses) {
-        for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
+        for node in std::mem::take(&mut *self.facts.wrongly_unreachable_nodes.lock()) {
             if let Some(address) = addresses.get(&node) {
                 tracing::info!(%node, "a node misses its probes, but its pods respond");
                 detector.on_other_traffic(*address);

@@ -100,7 +100,7 @@ pub(crate) struct Readiness {
     pub services: Store<Service>,
     /// The ports to which the Service rules send DNS queries. It is `None` until those rules are
     /// applied.
-    pub translated_to: watch::Sender<Option<DnsPorts>>,
+    pub applied_dns_ports: watch::Sender<Option<DnsPorts>>,
     pub health: watch::Sender<Health>,
 }
 
@@ -178,8 +178,8 @@ impl Readiness {
 
     /// Waits for the Service rules and the bridge.
     async fn until_configured(&mut self) {
-        let mut translated_to = self.translated_to.subscribe();
-        drop(translated_to.wait_for(Option::is_some).await);
+        let mut applied_dns_ports = self.applied_dns_ports.subscribe();
+        drop(applied_dns_ports.wait_for(Option::is_some).await);
         // With a CNI plugin there is no bridge to wait for, and the probe connects only from the
         // host.
         if !self.settings.has_plugin_network() {

@@ -19,7 +19,7 @@ use crate::shared::facts::{Facts, publish};
 
 /// The most addresses besides the node's IPs on which Services are served. Each address adds rules
 /// for every LoadBalancer Service.
-const MAX_OTHER_ADDRESSES: usize = 32;
+const MAX_UNLISTED_ADDRESSES: usize = 32;
 const LOOPBACK_MTU: u32 = 65_536;
 const ETHERNET_MTU: u32 = 1500;
 
@@ -75,8 +75,8 @@ impl UplinkObserver {
             uplink.mtu = last.mtu;
         }
         self.annotate(&uplink.site);
-        let other_addresses = uplink.other_addresses(&self.settings);
-        let has_changed = publish(&self.facts.other_addresses, other_addresses);
+        let unlisted_addresses = uplink.unlisted_addresses(&self.settings);
+        let has_changed = publish(&self.facts.unlisted_addresses, unlisted_addresses);
         if has_changed {
             self.rules_changed.notify_one();
         }
@@ -116,7 +116,7 @@ impl Uplink {
     /// Returns 127.0.0.1 and the machine's permanent addresses, except the node's IPs, the DNS
     /// addresses and addresses in the pod CIDR. The node serves node ports, host ports, load
     /// balancers and Ingresses on the returned addresses as well as on its own IPs.
-    fn other_addresses(&self, settings: &Settings) -> Vec<IpAddr> {
+    fn unlisted_addresses(&self, settings: &Settings) -> Vec<IpAddr> {
         let all = self
             .interfaces
             .iter()
@@ -128,7 +128,7 @@ impl Uplink {
                 && !settings.cluster_cidr.contains(*ip)
                 && settings.node_ips().all(|own| own != *ip)
         };
-        let others = all.filter(is_other).take(MAX_OTHER_ADDRESSES);
+        let others = all.filter(is_other).take(MAX_UNLISTED_ADDRESSES);
         others.chain([Ipv4Addr::LOCALHOST.into()]).collect()
     }
 

@@ -1,6 +1,16 @@
-//! Finds the ports that programs on this machine already use, so that a Service cannot take a
-//! program's traffic. The node's NAT rules for Services leave those ports alone. Only the ports
-//! that load balancers, external IPs and Ingresses request are reported.
+//! Finds the ports and addresses that Services request but that are already taken, so that a
+//! Service cannot take another's traffic. For example, if a web server listens on port 80 of this
+//! machine, a load balancer with port 80 gets no rules here.
+//!
+//! The results are stored in the [`NodeProperties`] from which the Service rules are built:
+//!
+//! - `ports_denied_to_balancers` and `unlisted_addresses` get the ports that load balancers must
+//!   avoid, because a program or a pod's host port has them.
+//! - `occupied` gets the same for external IPs, and also the ports and addresses that the Ingress
+//!   proxy or another Service has.
+//!
+//! A machine's address is *listed* if it is in the Node's status. Others, such as 127.0.0.1, are
+//! *unlisted*.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,54 +33,56 @@ pub(super) const PERIOD: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct BusyPorts {
     /// Whether anything requests ports on this machine, so that they must be polled.
-    is_watching: bool,
-    /// The listening sockets, except the Ingress proxy's. Those are left out because the control
-    /// plane, not the node, decides whether the proxy or a load balancer gets a port.
+    needs_polling: bool,
+    /// The listening sockets, except the Ingress proxy's. Load balancers are checked against these,
+    /// because the control plane decides whether the proxy or a load balancer gets a port.
     listening_without_proxy: Listeners,
-    /// All listening sockets. They are read only while an external IP is an address of this
-    /// machine.
+    /// All listening sockets, against which external IPs are checked. They are read only while a
+    /// Service has an address of this machine as an external IP.
     listening_with_proxy: Option<Listeners>,
     read_at: Option<Instant>,
 }
 
 impl BusyPorts {
-    pub fn is_watching(&self) -> bool {
-        self.is_watching
+    pub fn needs_polling(&self) -> bool {
+        self.needs_polling
     }
 
-    /// Writes the ports in use to `machine`. `usage` lists the ports and addresses that Services
-    /// request. Blocks while it reads `/proc`.
-    pub fn find(
+    /// Records in `machine` which of the Services' `requested` ports and addresses are taken.
+    /// Blocks while it reads `/proc`.
+    pub fn record_in(
         &mut self,
-        usage: &Usage,
+        requested: &Usage,
         machine: &mut NodeProperties,
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {
-        // The Ingress proxy writes a file for each of its listening sockets, named after the inode.
+        // Step 1: read the listening sockets. To identify its own, the Ingress proxy writes a file
+        // for each of them, named after the socket's inode.
         let proxy_files = SharedFile::open(&run_dir.join(LISTENERS))
             .and_then(|directory| std::fs::read_dir(directory.path()));
         // The directory exists if an Ingress proxy has run on this node.
         let has_proxy = proxy_files.is_ok();
-        let own_external_ips = Vec::from_iter(
+        let local_external_ips = Vec::from_iter(
             machine
-                .own_addresses()
-                .filter(|ip| usage.external_ips.contains_key(ip)),
+                .all_addresses()
+                .filter(|ip| requested.external_ips.contains_key(ip)),
         );
-        let has_external_ip = !own_external_ips.is_empty();
-        self.is_watching = has_proxy || has_external_ip || !usage.load_balancer_ports.is_empty();
-        // Read the sockets again after half a period, or at once if `has_external_ip` has changed.
-        let is_stale = has_external_ip != self.listening_with_proxy.is_some()
+        let has_local_external_ip = !local_external_ips.is_empty();
+        self.needs_polling =
+            has_proxy || has_local_external_ip || !requested.load_balancer_ports.is_empty();
+        // The lists are stale after half a period, or once `has_local_external_ip` has changed.
+        let is_stale = has_local_external_ip != self.listening_with_proxy.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
-        if is_stale && self.is_watching {
+        if is_stale && self.needs_polling {
             let proxy_inodes = proxy_files.map(inodes_named_in).unwrap_or_default();
-            self.read_listeners(&proxy_inodes, has_external_ip);
+            self.read_listeners(&proxy_inodes, has_local_external_ip);
         }
-        // List only the ports that something requests, because each change of `machine` rebuilds
-        // the Services' rules.
-        let is_load_balancer_port = |port: &Port| usage.load_balancer_ports.contains_key(port);
+        // Step 2: find the ports that load balancers must avoid. Like the later steps, record only
+        // what is requested, because each change of `machine` rebuilds the Services' rules.
+        let is_load_balancer_port = |port: &Port| requested.load_balancer_ports.contains_key(port);
         let is_external_ip_port =
-            |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
+            |port: &Port| has_local_external_ip && requested.external_ports.contains_key(port);
         let requested_and_taken = |addresses: &[IpAddr]| {
             let mut ports = taken_ports(&self.listening_without_proxy, host_ports, addresses);
             ports.retain(|port| {
@@ -78,45 +90,48 @@ impl BusyPorts {
             });
             ports
         };
-        // The Node's own addresses share one set of ports, and each other address has its own.
-        machine.ports_in_use = requested_and_taken(&machine.addresses);
-        for (address, ports) in &mut machine.other_addresses {
+        // A port that is taken on one listed address is denied on all of them. Each unlisted
+        // address is judged alone.
+        machine.ports_denied_to_balancers = requested_and_taken(&machine.listed_addresses);
+        for (address, ports) in &mut machine.unlisted_addresses {
             *ports = requested_and_taken(&[*address]);
         }
-        // Record who uses each requested port on this machine's external IPs. A port that is taken
+        // Step 3: find the ports that external IPs on this machine must avoid. A port that is taken
         // only when the Ingress proxy's sockets are counted belongs to the proxy.
         if let Some(listening_with_proxy) = &self.listening_with_proxy {
-            for ip in own_external_ips {
-                let without_proxy = taken_ports(&self.listening_without_proxy, host_ports, &[ip]);
+            for ip in local_external_ips {
+                let program_ports = taken_ports(&self.listening_without_proxy, host_ports, &[ip]);
                 for port in taken_ports(listening_with_proxy, host_ports, &[ip])
                     .into_iter()
                     .filter(is_external_ip_port)
                 {
-                    if without_proxy.contains(&port) {
-                        machine.occupied.ports.insert((ip, port));
+                    if program_ports.contains(&port) {
+                        machine.occupied.program_ports.insert((ip, port));
                     } else {
                         machine.occupied.ingress_ports.insert((ip, port));
                     }
                 }
             }
         }
-        // Record the load balancers' pool addresses that a Service also requests as an external IP.
-        let pooled = usage
+        // Step 4: find the conflicts among Services. An external IP must not take the pool address
+        // of another namespace's load balancer.
+        let requested_pool_addresses = requested
             .pool_addresses
             .keys()
-            .filter(|(ip, _)| usage.external_ips.contains_key(ip));
-        machine.occupied.pool_addresses = pooled.cloned().collect();
-        // Record the node ports whose number a load balancer or an external IP also requests.
-        let node_ports = usage.node_ports.keys().copied();
+            .filter(|(ip, _)| requested.external_ips.contains_key(ip));
+        machine.occupied.pool_addresses = requested_pool_addresses.cloned().collect();
+        // A load balancer or an external IP must not take another Service's node port.
+        let node_ports = requested.node_ports.keys().copied();
         machine.occupied.node_ports = node_ports
             .filter(|port| is_load_balancer_port(port) || is_external_ip_port(port))
             .collect();
     }
 
-    fn read_listeners(&mut self, proxy_inodes: &BTreeSet<u64>, has_external_ip: bool) {
+    fn read_listeners(&mut self, proxy_inodes: &BTreeSet<u64>, has_local_external_ip: bool) {
         // `read` skips the sockets with the given inodes.
         self.listening_without_proxy = listeners::read(proxy_inodes);
-        self.listening_with_proxy = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
+        self.listening_with_proxy =
+            has_local_external_ip.then(|| listeners::read(&BTreeSet::new()));
         self.read_at = Some(Instant::now());
     }
 }

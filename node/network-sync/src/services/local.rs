@@ -62,8 +62,8 @@ impl LocalRules {
         let is_encrypted = *self.facts.encrypts.borrow();
         let wireguard_port = is_encrypted.then(|| Port::udp(self.settings.wireguard_port));
         NodeProperties {
-            addresses: self.settings.node_ips().chain(external).collect(),
-            ports_in_use: BTreeSet::new(),
+            listed_addresses: self.settings.node_ips().chain(external).collect(),
+            ports_denied_to_balancers: BTreeSet::new(),
             reserved_ports: RESERVED_PORTS
                 .into_iter()
                 .chain([
@@ -76,11 +76,11 @@ impl LocalRules {
             occupied: Occupied::default(),
             bridge_addresses: Arc::default(),
             unreachable_nodes: self.facts.unreachable_nodes.borrow().clone(),
-            other_addresses: (self.facts.other_addresses.borrow().iter())
+            unlisted_addresses: (self.facts.unlisted_addresses.borrow().iter())
                 .map(|address| (*address, BTreeSet::new()))
                 .collect(),
             pod_ranges: if self.settings.has_plugin_network() {
-                *self.facts.gateway_ranges.borrow()
+                *self.facts.ranges_with_local_gateway.borrow()
             } else {
                 assigned.or_else(|| Some(self.network.borrow().as_ref()?.ranges()))
             },

@@ -2,8 +2,8 @@
 //! when another process changes the rules, and periodically.
 //!
 //! The [`ServiceProxy`] keeps the rules in the nftables table `caravel`, and builds them from two
-//! inputs. Its [`Catalog`] holds the Services and their EndpointSlices. A [`NodeProperties`] holds
-//! the properties of this node and of the cluster's configuration.
+//! inputs. Its [`Catalog`] holds the Services and their EndpointSlices. A [`NodeProperties`], named
+//! `machine` here, holds the properties of this node and of the cluster's configuration.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -46,7 +46,7 @@ const DEBOUNCE: Duration = Duration::from_millis(5);
 /// can make the node rebuild the table.
 const REBUILD_DELAY: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
-const PERIOD: Duration = Duration::from_secs(60);
+const TABLE_CHECK_PERIOD: Duration = Duration::from_secs(60);
 /// The time after which one reconcile counts as stalled. It is long because the timeout of `nft`
 /// grows with the rules, and a large cluster must not make its nodes NotReady.
 const STALL_LIMIT: Duration = Duration::from_secs(900);
@@ -67,10 +67,10 @@ pub(crate) struct ServiceRules {
     pub rules_changed: Arc<Notify>,
     /// The observations that the network components publish for each other.
     pub facts: Arc<Facts>,
-    /// Receives the load balancer addresses that the rules serve.
+    /// Publishes the load balancer addresses that the rules serve.
     pub announcements: watch::Sender<Announcements>,
-    /// Receives the ports to which the applied rules send DNS queries.
-    pub translated_to: watch::Sender<Option<DnsPorts>>,
+    /// Publishes the ports to which the applied rules send DNS queries.
+    pub applied_dns_ports: watch::Sender<Option<DnsPorts>>,
     pub annotations: Annotations,
     pub events: Events,
     pub health: watch::Sender<Health>,
@@ -84,7 +84,7 @@ struct State {
     health_ports: HealthPorts,
     /// Finds the requested ports that other programs on this node already use.
     busy_ports: BusyPorts,
-    cluster_addresses: ClusterAddresses,
+    machine_ips: MachineIps,
     /// The TCP connections with pods on unreachable nodes.
     connections: Connections,
     /// The warning about Services that the node does not fully serve.
@@ -100,11 +100,11 @@ impl ServiceRules {
     pub async fn run(self) {
         let netlink = Subscription::new(Monitor::rules());
         let mut state = self.initial_state();
-        let mut timer = tokio::time::interval(PERIOD);
+        let mut table_check_timer = tokio::time::interval(TABLE_CHECK_PERIOD);
         let mut dns_ports = self.local.dns_ports.clone();
         loop {
-            if let Some(properties) = self.node_properties() {
-                self.reconcile(&mut state, &netlink, properties);
+            if let Some(machine) = self.machine_once_synced() {
+                self.reconcile(&mut state, &netlink, machine);
             }
             // While a node is unreachable, the connections to its pods are checked at this
             // interval.
@@ -119,9 +119,9 @@ impl ServiceRules {
                 }
                 () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
                 // No event tells that a program has opened a port, so the ports are polled.
-                () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
+                () = sleep(busy_ports::PERIOD), if state.busy_ports.needs_polling() => {}
                 () = sleep(outage_period.unwrap_or_default()), if outage_period.is_some() => {}
-                _ = timer.tick() => check(&mut state.proxy, self.settings.cluster_cidr),
+                _ = table_check_timer.tick() => invalidate_if_table_missing(&mut state.proxy, self.settings.cluster_cidr),
             }
         }
     }
@@ -140,7 +140,7 @@ impl ServiceRules {
             proxy: ServiceProxy::new(Nft),
             health_ports: HealthPorts::default(),
             busy_ports: BusyPorts::default(),
-            cluster_addresses: ClusterAddresses::default(),
+            machine_ips: MachineIps::default(),
             connections: Connections::default(),
             unserved_warning: UnservedObjectsWarning::default(),
             are_announcements_current: false,
@@ -149,23 +149,40 @@ impl ServiceRules {
         }
     }
 
-    /// Runs one reconcile:
-    ///
-    /// 1. It updates the catalog, completes `properties`, and syncs the rules.
-    /// 2. It warns of the Services that are not fully served.
-    /// 3. It updates what follows from the rules: health check ports, the Node's annotation, the
-    ///    values that other components read, and connections to unreachable nodes.
-    /// 4. It reports the node's health.
-    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut properties: NodeProperties) {
+    /// Returns `None` until all inputs have synced, so that incomplete rules never replace the
+    /// previous daemon's.
+    fn machine_once_synced(&self) -> Option<NodeProperties> {
+        let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
+        let has_nodes = matches!(self.nodes.wait_until_ready().now_or_never(), Some(Ok(())));
+        if !has_nodes {
+            return None;
+        }
+        let has_services_and_pods = *self.services_synced.borrow() && self.local.pods.are_known();
+        let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
+        // With WireGuard, some endpoints are reached at their node's bridge address, so wait until
+        // the bridge addresses are known.
+        let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
+        let has_bridge_addresses =
+            bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
+        (has_services_and_pods && has_slices && has_bridge_addresses).then(|| NodeProperties {
+            bridge_addresses: bridge_addresses.unwrap_or_default(),
+            service_cidrs: service_ranges(&self.service_cidrs),
+            zone: zone(&self.nodes, &self.settings.name),
+            ..self.local.machine(own.as_deref())
+        })
+    }
+
+    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: NodeProperties) {
         let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
-        // If another process has changed the table, make the next sync replace the whole table.
+        // Step 1: update the inputs, and sync the rules. If another process has changed the table,
+        // the sync must replace the whole table.
         if netlink.drain() {
             proxy.invalidate();
         }
-        // `host_ports` need rules. A CNI plugin maps the `plugin_ports` itself.
+        // Only `host_ports` need rules. The `plugin_ports` are host ports that a CNI plugin maps.
         let (host_ports, plugin_ports) = self.local.host_ports();
-        let has_host_ports =
+        let needs_route_localnet =
             !self.settings.has_plugin_network() && host_ports.iter().any(|port| port.pod.is_ipv4());
         let (sync_result, has_table) = blocking(|| {
             self.update_catalog(&mut proxy.catalog);
@@ -173,20 +190,18 @@ impl ServiceRules {
             if nodes_changed || proxy.catalog.has_changed_balancers() {
                 state.are_announcements_current = false;
             }
-            state
-                .cluster_addresses
-                .update(self, nodes_changed, &mut properties);
-            state.busy_ports.find(
+            state.machine_ips.update(self, nodes_changed, &mut machine);
+            state.busy_ports.record_in(
                 &proxy.catalog.usage,
-                &mut properties,
+                &mut machine,
                 &[host_ports.as_slice(), &plugin_ports].concat(),
                 &self.settings.run_dir,
             );
             // The result is `Ok(true)` if any rule has changed.
-            let sync_result = proxy.sync(&properties, &host_ports);
+            let sync_result = proxy.sync(&machine, &host_ports);
             // After a failed sync, the previous rules may still be in force.
             let has_table =
-                sync_result.is_ok() || proxy.tables_exist(properties.cluster_cidr).unwrap_or(false);
+                sync_result.is_ok() || proxy.tables_exist(machine.cluster_cidr).unwrap_or(false);
             (sync_result, has_table)
         });
         let is_synced = sync_result.is_ok();
@@ -195,35 +210,40 @@ impl ServiceRules {
             state.has_raised_sysctls = true;
             blocking(caravel_network::tuning::raise_defaults);
         }
+        // Step 2: report the Services that are not fully served, and update everything that depends
+        // on the rules.
         self.warn_of_unserved_services(state);
-        // The sync has left some changes for the next one, so run again at once.
+        // If the sync has postponed some changes, run again at once.
         if state.proxy.has_backlog() {
             self.rules_changed.notify_one();
         }
-        let checks = state.proxy.catalog.health_checks(&properties.node);
-        if properties.proxies_services {
-            state.health_ports.serve(checks, self.settings.listen.ip());
+        let health_checks = state.proxy.catalog.health_checks(&machine.node);
+        if machine.proxies_services {
+            state
+                .health_ports
+                .serve(health_checks, self.settings.listen.ip());
         }
         self.annotations.set(
             node::PORTS_IN_USE,
-            busy_ports::annotation(&properties.ports_in_use),
+            busy_ports::annotation(&machine.ports_denied_to_balancers),
         );
-        publish(&self.facts.service_ranges, properties.service_cidrs.clone());
+        publish(&self.facts.service_ranges, machine.service_cidrs.clone());
         if let Ok(has_new_rules) = sync_result {
-            publish(&self.translated_to, Some(properties.dns_ports));
+            publish(&self.applied_dns_ports, Some(machine.dns_ports));
             // Announcing a load balancer's address draws its traffic to this node. So an address is
             // published for announcing only once its rules are in force.
             self.update_announcements(state);
-            let has_reset_connections = self.release_connections(state, &properties, has_new_rules);
+            let has_reset_connections = self.handle_outages(state, &machine, has_new_rules);
             if has_new_rules || has_reset_connections {
                 // Netlink also notifies this node of its own changes. Discard those notifications,
                 // or the loop would blame another process and rebuild the table.
                 netlink.drain();
             }
         }
-        // Host ports need `route_localnet`, which is safe only while the table keeps pods away from
-        // the node's loopback addresses.
-        blocking(|| route_loopback(&self.settings.bridge, has_host_ports && has_table));
+        // Host ports on 127.0.0.1 need the sysctl `route_localnet`, which is safe only while the
+        // table keeps pods away from the node's loopback addresses.
+        blocking(|| route_loopback(&self.settings.bridge, needs_route_localnet && has_table));
+        // Step 3: report the node's health.
         state.failures = if is_synced {
             0
         } else {
@@ -243,86 +263,6 @@ impl ServiceRules {
             Part::Rules,
             problem.filter(|_| !has_table && state.failures > 1),
         );
-    }
-
-    fn warn_of_unserved_services(&self, state: &mut State) {
-        for problem in state.proxy.take_problems() {
-            let about = kube::Resource::object_ref(&*problem.service, &());
-            self.events.warn(about, problem.reason, problem.message);
-        }
-        let declined = state.proxy.declined();
-        let first = declined.first_key_value();
-        state.unserved_warning.set(
-            first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
-            declined.len(),
-            "give the Service another address or port, or make its namespace's Services smaller",
-        );
-    }
-
-    /// Publishes the load balancer addresses that this node may announce, if they are outdated.
-    fn update_announcements(&self, state: &mut State) {
-        if state.are_announcements_current {
-            return;
-        }
-        let catalog = &state.proxy.catalog;
-        let addresses =
-            blocking(|| announcements::candidates(catalog, &self.nodes, &self.settings));
-        self.announcements.send_if_modified(|current| {
-            let is_modified = current.addresses != addresses;
-            current.addresses = addresses;
-            is_modified
-        });
-        state.are_announcements_current = true;
-    }
-
-    /// Redirects or resets the connections to pods on unreachable nodes. Call it once the rules
-    /// avoid those pods. Returns whether it reset any, which changes the nftables table.
-    ///
-    /// If the traffic shows that such a node is alive, the failure detector is told.
-    fn release_connections(
-        &self,
-        state: &mut State,
-        properties: &NodeProperties,
-        has_new_rules: bool,
-    ) -> bool {
-        let ranges_of = |name: &str| {
-            let node = self.nodes.get(&ObjectRef::new(name))?;
-            // A CNI plugin may ignore the nodes' ranges.
-            let ranges = node::pod_ranges(&node).filter(|_| !self.settings.has_plugin_network());
-            Some(ranges.map_or_else(Vec::new, |ranges| ranges.iter().collect()))
-        };
-        let cluster = Cluster {
-            catalog: &state.proxy.catalog,
-            machine: properties,
-            ranges_of: &ranges_of,
-            slices: &|| self.slices.state(),
-        };
-        let released = blocking(|| state.connections.release(&cluster, has_new_rules));
-        self.facts.alive_nodes.lock().extend(released.alive);
-        released.has_changed_table
-    }
-
-    /// Returns `None` until all inputs have synced, so that incomplete rules never replace the
-    /// previous daemon's.
-    fn node_properties(&self) -> Option<NodeProperties> {
-        let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
-        let has_nodes = matches!(self.nodes.wait_until_ready().now_or_never(), Some(Ok(())));
-        if !has_nodes {
-            return None;
-        }
-        let has_services_and_pods = *self.services_synced.borrow() && self.local.pods.are_known();
-        let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
-        // With WireGuard, some endpoints are reached at their node's bridge address, so wait until
-        // the bridge addresses are known.
-        let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
-        let has_bridge_addresses =
-            bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
-        (has_services_and_pods && has_slices && has_bridge_addresses).then(|| NodeProperties {
-            bridge_addresses: bridge_addresses.unwrap_or_default(),
-            service_cidrs: service_ranges(&self.service_cidrs),
-            zone: zone(&self.nodes, &self.settings.name),
-            ..self.local.machine(own.as_deref())
-        })
     }
 
     /// Gives the catalog the Services and slices that have changed since the last call.
@@ -350,51 +290,107 @@ impl ServiceRules {
             }
         }
     }
+
+    fn warn_of_unserved_services(&self, state: &mut State) {
+        for problem in state.proxy.take_problems() {
+            let about = kube::Resource::object_ref(&*problem.service, &());
+            self.events.warn(about, problem.reason, problem.message);
+        }
+        let unserved = state.proxy.unserved();
+        let first = unserved.first_key_value();
+        state.unserved_warning.set(
+            first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
+            unserved.len(),
+            "give the Service another address or port, or make its namespace's Services smaller",
+        );
+    }
+
+    /// Publishes the load balancer addresses that this node may announce, if they are outdated.
+    fn update_announcements(&self, state: &mut State) {
+        if state.are_announcements_current {
+            return;
+        }
+        let catalog = &state.proxy.catalog;
+        let addresses =
+            blocking(|| announcements::candidates(catalog, &self.nodes, &self.settings));
+        self.announcements.send_if_modified(|current| {
+            let is_modified = current.addresses != addresses;
+            current.addresses = addresses;
+            is_modified
+        });
+        state.are_announcements_current = true;
+    }
+
+    /// Redirects or resets the connections to pods on unreachable nodes. Call it once the rules
+    /// avoid those pods. Returns whether it reset any, which changes the nftables table.
+    ///
+    /// If the traffic shows that such a node is alive, the failure detector is told.
+    fn handle_outages(
+        &self,
+        state: &mut State,
+        machine: &NodeProperties,
+        has_new_rules: bool,
+    ) -> bool {
+        let ranges_of = |name: &str| {
+            let node = self.nodes.get(&ObjectRef::new(name))?;
+            // A CNI plugin may ignore the nodes' ranges.
+            let ranges = node::pod_ranges(&node).filter(|_| !self.settings.has_plugin_network());
+            Some(ranges.map_or_else(Vec::new, |ranges| ranges.iter().collect()))
+        };
+        let cluster = Cluster {
+            catalog: &state.proxy.catalog,
+            machine,
+            ranges_of: &ranges_of,
+            slices: &|| self.slices.state(),
+        };
+        let outcome = blocking(|| state.connections.handle_outages(&cluster, has_new_rules));
+        self.facts
+            .wrongly_unreachable_nodes
+            .lock()
+            .extend(outcome.alive);
+        outcome.has_reset_connections
+    }
 }
 
 /// The addresses of all Nodes and API servers.
 #[derive(Default)]
-struct ClusterAddresses {
-    servers: Vec<SocketAddr>,
+struct MachineIps {
+    api_servers: Vec<SocketAddr>,
     addresses: Arc<BTreeSet<IpAddr>>,
 }
 
-impl ClusterAddresses {
-    /// Refreshes the addresses, and copies them and the API servers' ports into `properties`.
-    fn update(
-        &mut self,
-        rules: &ServiceRules,
-        nodes_changed: bool,
-        properties: &mut NodeProperties,
-    ) {
-        let servers = api_endpoints(&rules.slices);
+impl MachineIps {
+    /// Refreshes the addresses, and copies them and the API servers' ports into `machine`.
+    fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut NodeProperties) {
+        let api_servers = api_endpoints(&rules.slices);
         // Ignore an empty list. A restarting API server removes itself from the endpoints for a
         // moment, and its port must stay reserved meanwhile.
-        let servers_changed = !servers.is_empty() && servers != self.servers;
+        let servers_changed = !api_servers.is_empty() && api_servers != self.api_servers;
         if servers_changed {
-            self.servers = servers;
+            self.api_servers = api_servers;
         }
         if nodes_changed || servers_changed {
-            let mut all: BTreeSet<IpAddr> = self.servers.iter().map(SocketAddr::ip).collect();
+            let mut all: BTreeSet<IpAddr> = self.api_servers.iter().map(SocketAddr::ip).collect();
             for node in rules.nodes.state() {
                 all.extend(node::addresses(&node, "InternalIP"));
                 all.extend(node::addresses(&node, "ExternalIP"));
             }
             self.addresses = Arc::new(all);
         }
-        properties.occupied.machines = self.addresses.clone();
-        properties.api_ports = self
-            .servers
+        machine.occupied.machine_ips = self.addresses.clone();
+        machine.api_ports = self
+            .api_servers
             .iter()
             .map(|server| Port::tcp(server.port()))
             .collect();
     }
 }
 
-/// Checks that the table still exists. If it does not, the next reconcile recreates it.
-fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
+/// Makes the next reconcile recreate the table if it is missing. The result of `tables_exist` is
+/// not needed, because that call itself invalidates the proxy.
+fn invalidate_if_table_missing(proxy: &mut ServiceProxy<Nft>, pod_cidrs: Cidrs) {
     let _stall_guard = busy_for(STALL_LIMIT);
-    if let Err(error) = blocking(|| proxy.tables_exist(pods)) {
+    if let Err(error) = blocking(|| proxy.tables_exist(pod_cidrs)) {
         tracing::warn!(%error, "service rules not checked");
     }
 }
