@@ -148,7 +148,7 @@ impl Csi {
     }
 
     /// Adds or updates a `VolumeUse`, and saves the record to disk.
-    async fn record(
+    async fn save_use(
         &self,
         uid: &str,
         target: &Path,

@@ -1,7 +1,10 @@
 //! Stages and publishes a pod's CSI volumes.
 //!
-//! `Csi` is the node's manager of CSI volumes. It keeps a *record* on disk, with one `VolumeUse`
-//! for each pod and volume. A `VolumeUse` says how far the volume's setup has come.
+//! A CSI driver *stages* a volume once on each node, by mounting it at a staging path. It then
+//! *publishes* the volume for each pod, at that pod's *target* path.
+//!
+//! `Csi` is the node's manager of CSI volumes. It saves a `VolumeUse` on disk for each pod and
+//! volume, which says how far the volume's setup has come.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -93,10 +96,10 @@ fn is_mounted(path: &Path) -> bool {
 /// words.
 ///
 /// 1. Check that the driver supports the volume's mode, persistent or inline.
-/// 2. Record the use, and wait until the volume is attached.
+/// 2. Save the use, and wait until the volume is attached.
 /// 3. Take the volume's lock for the remaining steps, and build the driver's request.
 /// 4. Stage the volume, which is done once per node, and publish it for this pod.
-/// 5. Apply `fsGroup` and a pending expansion, and record the volume as ready.
+/// 5. Apply `fsGroup` and a pending expansion, and save the volume as ready.
 async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let during =
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
@@ -123,17 +126,18 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         ..VolumeUse::default()
     };
     let lock_name = volume_use.unique_name();
-    // Call `current_use` only under the volume's lock, because another pod's teardown can change
-    // this pod's `VolumeUse`: it hands over its staging path, for this pod to unstage later.
-    let current_use = || {
+    // Call this only under the volume's lock, because another pod's teardown can change this pod's
+    // `VolumeUse`. If that pod shares the volume, it leaves the volume staged, and sets `staged`
+    // here so that this pod unstages it later.
+    let read_saved_use = || {
         let mut pod_uses = csi.uses_of(uid);
         pod_uses.remove(&target)
     };
-    // Step 2. Record the use before waiting, so that the Node's `volumesInUse` lists the volume.
+    // Step 2. Save the use before waiting, so that the Node's `volumesInUse` lists the volume.
     if needs_attaching {
         let guard = csi.locks.lock(&lock_name).await;
-        if current_use().is_none() {
-            (csi.record(uid, &target, &volume_use).await).map_err(set_up_failed)?;
+        if read_saved_use().is_none() {
+            (csi.save_use(uid, &target, &volume_use).await).map_err(set_up_failed)?;
         }
         drop(guard);
         (attachment::wait(csi, uid, &volume_use).await)
@@ -144,18 +148,18 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         .await
         .map_err(set_up_failed)?;
     let _guard = csi.locks.lock(&lock_name).await;
-    if let Some(old) = current_use() {
+    if let Some(saved) = read_saved_use() {
         // Keep what an earlier attempt may have done, so that the teardown undoes it.
-        volume_use.staged = old.staged;
-        volume_use.published = old.published;
+        volume_use.staged = saved.staged;
+        volume_use.published = saved.published;
     }
     volume_use.size = expand::applied_size(csi, volume).or_else(|| expand::capacity(volume));
     let features = driver
         .features()
         .await
         .map_err(|error| set_up_failed(error.into()))?;
-    let message = request::publish(csi, pod, (volume, &volume_use), &spec, &features).await;
-    let message = message.map_err(set_up_failed)?;
+    let publish_request = request::publish(csi, pod, (volume, &volume_use), &spec, &features).await;
+    let publish_request = publish_request.map_err(set_up_failed)?;
     let mut setup = VolumeSetup {
         csi,
         driver: &driver,
@@ -164,9 +168,9 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         volume_use,
     };
     // Step 4.
-    (setup.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
+    (setup.stage(volume, &publish_request).await).map_err(during("MountVolume.MountDevice"))?;
     setup
-        .publish(volume, message)
+        .publish(volume, publish_request)
         .await
         .map_err(set_up_failed)?;
     // Step 5.
@@ -208,9 +212,9 @@ fn check_lifecycle_mode(volume: &Volume, spec: &CSIDriverSpec) -> Result<(), Csi
     }
 }
 
-/// Runs the steps of one volume's setup. Each step is recorded before the driver is called, so that
-/// the teardown also undoes a step that was interrupted. A step is removed from the record only if
-/// it certainly had no effect, which is not known after a timeout.
+/// Stages and publishes one volume. Each step is saved as done before the driver is called, so that
+/// the teardown also undoes a step that was interrupted. That mark is cleared only if the step
+/// certainly had no effect, which is not known after a timeout.
 struct VolumeSetup<'a> {
     csi: &'a Csi,
     driver: &'a Driver,
@@ -221,7 +225,7 @@ struct VolumeSetup<'a> {
 
 impl VolumeSetup<'_> {
     async fn save(&self) -> Result<(), CsiError> {
-        (self.csi.record(self.uid, self.target, &self.volume_use)).await
+        (self.csi.save_use(self.uid, self.target, &self.volume_use)).await
     }
 
     fn is_staged_for_another_pod(&self) -> bool {
@@ -232,20 +236,22 @@ impl VolumeSetup<'_> {
         })
     }
 
+    /// Stages the volume, unless another pod has. The request is derived from `publish`, the
+    /// request that will publish the volume.
     async fn stage(&mut self, volume: &Volume, publish: &Publish) -> Result<(), CsiError> {
         // The path is empty for an inline volume, and for a driver that does not stage.
         if publish.staging_path.is_empty() {
             return Ok(());
         }
-        let path = PathBuf::from(&publish.staging_path);
+        let staging_path = PathBuf::from(&publish.staging_path);
         let secrets = volume.source.node_stage_secret_ref.as_ref();
         let secrets = request::secrets(self.csi, secrets).await?;
-        let previously_staged = self.volume_use.staged.replace(path.clone());
+        let previously_staged = self.volume_use.staged.replace(staging_path.clone());
         self.save().await?;
         if self.is_staged_for_another_pod() {
             return Ok(());
         }
-        create_directory(path.clone()).await?;
+        create_directory(staging_path.clone()).await?;
         let message = Stage {
             volume_id: publish.volume_id.clone(),
             publish_context: publish.publish_context.clone(),
@@ -261,11 +267,11 @@ impl VolumeSetup<'_> {
         .await;
         let is_certainly_not_staged = previously_staged.is_none()
             && result.as_ref().is_err_and(|error| error.is_final())
-            && !is_mounted(&path);
+            && !is_mounted(&staging_path);
         if is_certainly_not_staged {
             self.volume_use.staged = None;
             self.save().await?;
-            let _ = super::unpublish::remove(path).await;
+            let _ = super::unpublish::remove(staging_path).await;
         }
         Ok(result.map(drop)?)
     }

@@ -80,7 +80,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         ..VolumeUse::default()
     };
     check_limits(csi, uid, &target)?;
-    csi.record(uid, &target, &volume_use).await?;
+    csi.save_use(uid, &target, &volume_use).await?;
     // Only an exclusive volume needs a VolumeAttachment.
     if is_exclusive(spec) {
         wait_for_predecessors(csi, pod, &volume_use).await?;
@@ -103,7 +103,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     }
     // Mark the volume as ready until the next reboot.
     volume_use.ready_in = Some(csi.settings.boot_id.clone());
-    csi.record(uid, &target, &volume_use).await?;
+    csi.save_use(uid, &target, &volume_use).await?;
     Ok(target)
 }
 

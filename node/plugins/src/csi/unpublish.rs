@@ -89,7 +89,7 @@ async fn tear_down_volume(
     };
     // Ignore failures to save the record, since a full disk must not keep a pod from being deleted.
     // An outdated record only causes repeated calls, which drivers allow.
-    let save = async |volume_use: &VolumeUse| drop(csi.record(uid, target, volume_use).await);
+    let save = async |volume_use: &VolumeUse| drop(csi.save_use(uid, target, volume_use).await);
     // 1. Mark the volume as not ready.
     volume_use.ready_in = None;
     save(&volume_use).await;
