@@ -5,6 +5,13 @@
 //!   polls for them. It also queues the Services whose load has risen.
 //! - `measure` samples the counters of those Services' namespaces twice, one second apart. Such a
 //!   *measurement* gives the leader a current rate.
+//!
+//! A load report has three lists:
+//!
+//! - `risen` has the Services whose traffic has risen sharply since the last report.
+//! - `in_use` has the Services that can scale to zero and have had a recent request. `is_waiting`
+//!   says whether requests are waiting for such a Service to get a pod.
+//! - `busy` has the IP addresses of the pods that have had open requests for a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +31,8 @@ use super::reports::LoadReports;
 const READ_DELAY: Duration = Duration::from_millis(5);
 /// The delay between two reads while no proxy is running.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time between the two samples of a measurement, which is one second.
+const MEASUREMENT_TIME: Duration = TICK.saturating_mul(MEASURED_TICKS);
 /// The pause after a namespace's measurement, in which the namespace is not sampled. It limits the
 /// number of samples, and a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);
@@ -31,30 +40,30 @@ const MIN_INTERVAL: Duration = Duration::from_secs(4);
 /// The Services whose load has risen and that wait for a measurement.
 #[derive(Default)]
 pub(crate) struct TrafficRises {
-    services: Mutex<BTreeSet<ObjectName>>,
-    arrived: Notify,
+    queue: Mutex<BTreeSet<ObjectName>>,
+    service_queued: Notify,
     /// When the last measurement began, for each namespace that was measured recently.
-    began_at: Mutex<BTreeMap<String, Instant>>,
+    measurement_starts: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl TrafficRises {
     /// Whether the namespace is being measured, or its measurement ended less than `MIN_INTERVAL`
     /// ago.
     pub fn was_just_measured(&self, namespace: &str) -> bool {
-        let began_at = self.began_at.lock();
-        let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
-        began_at
+        let measurement_starts = self.measurement_starts.lock();
+        let next_allowed = |began: &Instant| *began + MEASUREMENT_TIME + MIN_INTERVAL;
+        measurement_starts
             .get(namespace)
-            .is_some_and(|began| end(began) > Instant::now())
+            .is_some_and(|began| next_allowed(began) > Instant::now())
     }
 
     /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
     pub async fn forward_reports(&self, proxy: &Proxy, reports: &LoadReports) {
         loop {
-            // Read the proxy only while a leader is polling, even if that leader has selected no
-            // pods.
-            let needs_pods = false;
-            reports.wait_for_interest(needs_pods).await;
+            // Read the proxy only while a leader is polling. A poll can also select pods whose CPU
+            // usage is to be watched, but traffic is reported without any.
+            let needs_selected_pods = false;
+            reports.wait_for_interest(needs_selected_pods).await;
             let load = proxy.load().await;
             let pause = if load.is_some() {
                 READ_DELAY
@@ -70,34 +79,35 @@ impl TrafficRises {
                     name: service.name,
                     is_waiting,
                 });
+            // `changes` is the response to the leader's next poll.
             reports.add(|changes| {
                 changes.in_use = in_use.collect();
                 changes.busy = load.busy.iter().map(ToString::to_string).collect();
             });
             if !load.risen.is_empty() {
-                let mut services = self.services.lock();
-                let capacity = MAX_ITEMS.saturating_sub(services.len());
-                services.extend(load.risen.into_iter().take(capacity));
-                self.arrived.notify_one();
+                let mut queue = self.queue.lock();
+                let free_slots = MAX_ITEMS.saturating_sub(queue.len());
+                queue.extend(load.risen.into_iter().take(free_slots));
+                self.service_queued.notify_one();
             }
             sleep(pause).await;
         }
     }
 
-    /// Measures the queued Services, and passes each sample to `record`. Never returns.
+    /// Measures the queued Services, and passes each sample to `store_sample`. Never returns.
     pub async fn measure(
         &self,
         proxy: &Proxy,
         reports: &LoadReports,
-        record: impl Fn(Vec<Traffic>),
+        store_sample: impl Fn(Vec<Traffic>),
     ) {
         loop {
-            if self.services.lock().is_empty() {
-                self.arrived.notified().await;
+            if self.queue.lock().is_empty() {
+                self.service_queued.notified().await;
             }
             // A Service stays in the queue until its namespace may be measured again.
             let is_due = |service: &ObjectName| !self.was_just_measured(&service.namespace);
-            let due = BTreeSet::from_iter(self.services.lock().extract_if(.., is_due));
+            let due = BTreeSet::from_iter(self.queue.lock().extract_if(.., is_due));
             if due.is_empty() {
                 sleep(TICK).await;
                 continue;
@@ -106,9 +116,9 @@ impl TrafficRises {
                 BTreeSet::from_iter(due.iter().map(|service| service.namespace.clone()));
             // Mark the namespaces as being measured, and forget old measurements.
             {
-                let mut began_at = self.began_at.lock();
-                began_at.retain(|_, began| began.elapsed() < 2 * MIN_INTERVAL);
-                began_at.extend(
+                let mut measurement_starts = self.measurement_starts.lock();
+                measurement_starts.retain(|_, began| began.elapsed() < 2 * MIN_INTERVAL);
+                measurement_starts.extend(
                     namespaces
                         .iter()
                         .map(|namespace| (namespace.clone(), Instant::now())),
@@ -120,15 +130,15 @@ impl TrafficRises {
                 traffic
             };
             // Take the two samples of the measurement.
-            record(sample().await);
-            sleep(TICK * MEASURED_TICKS).await;
+            store_sample(sample().await);
+            sleep(MEASUREMENT_TIME).await;
             let traffic = sample().await;
             let has_risen = |counters: &&Traffic| {
                 due.contains(&ObjectName::new(&counters.namespace, &counters.service))
             };
             let risen_objects =
                 BTreeSet::from_iter(traffic.iter().filter(has_risen).flat_map(objects));
-            record(traffic);
+            store_sample(traffic);
             // Tell the leader which objects have new samples.
             reports.add(|changes| changes.objects.extend(risen_objects));
         }
