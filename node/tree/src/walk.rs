@@ -26,8 +26,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// An odd level is closed once the walk is this many levels below it. The levels 2, 6, 10 and so on
-/// stay open twice as long, and the levels 4, 12, 20 and so on four times as long.
+/// All levels stay open until the walk is this many levels below them. See `close_distant_levels`.
 const REACH: usize = 8;
 
 /// A file, symlink or directory of the tree.
@@ -75,19 +74,20 @@ struct Identity {
 /// # Errors
 /// The first error of `visit`, or a directory that cannot be read.
 pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
-    // `current` is the descriptor of the directory that is being listed, and `level` describes it.
-    let mut current = open_directory(top.as_fd(), c".")?;
-    let mut level = Level::of(c".".to_owned(), &current)?;
+    // `current_fd` and `level` belong to the directory that is being listed.
+    let mut current_fd = open_directory(top.as_fd(), c".")?;
+    let mut level = Level::new(c".".to_owned(), &current_fd)?;
     let mut ancestors: Vec<Level> = Vec::new();
     loop {
         // Continue the listing. At a subdirectory, descend into it.
-        if let Some((name, child)) = next_directory(&current, &mut level, &mut visit)? {
-            let child_level = Level::of(name, &child)?;
-            level.fd = Some(current);
+        if let Some((name, child)) = visit_until_subdirectory(&current_fd, &mut level, &mut visit)?
+        {
+            let child_level = Level::new(name, &child)?;
+            level.fd = Some(current_fd);
             ancestors.push(level);
             level = child_level;
-            current = child;
-            close_distant(&mut ancestors);
+            current_fd = child;
+            close_distant_levels(&mut ancestors);
             continue;
         }
         // The listing is complete, so go back up. The walk ends when the top is complete.
@@ -97,13 +97,13 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
         };
         let finished = level;
         level = ancestor;
-        current = fd;
+        current_fd = fd;
         // `ascend` goes up more than one level if an ancestor was moved. The finished directory is
         // then not visited.
         let is_in_parent = ancestors.len() + 1 == finished_depth;
-        if is_in_parent && let Ok(stat) = read_stat(current.as_fd(), &finished.name) {
+        if is_in_parent && let Ok(stat) = read_stat(current_fd.as_fd(), &finished.name) {
             visit(&Entry {
-                parent: current.as_fd(),
+                parent: current_fd.as_fd(),
                 parent_inode: level.identity.inode,
                 name: &finished.name,
                 stat: &stat,
@@ -114,7 +114,7 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
 
 /// Visits the directory's entries, starting at the level's offset. Stops at the first subdirectory
 /// that can be entered, and returns it. Returns `None` at the end of the listing.
-fn next_directory(
+fn visit_until_subdirectory(
     directory: &OwnedFd,
     level: &mut Level,
     visit: &mut impl FnMut(&Entry<'_>) -> io::Result<()>,
@@ -157,8 +157,16 @@ fn next_directory(
     Ok(None)
 }
 
-/// Closes the levels that have become too distant after descending one level. See `REACH`.
-fn close_distant(ancestors: &mut [Level]) {
+/// Closes the levels that have become too distant after descending one level. For each `step` of 1,
+/// 2, 4 and so on, an odd multiple of `step` is closed once it is `REACH * step` levels up:
+///
+/// ```text
+/// step   levels           distance   example
+/// 1      1, 3, 5, ...     8          level 23 is closed at depth 31
+/// 2      2, 6, 10, ...    16         level 14 is closed at depth 30
+/// 4      4, 12, 20, ...   32         level 4 is closed at depth 36
+/// ```
+fn close_distant_levels(ancestors: &mut [Level]) {
     let depth = ancestors.len();
     let steps = (0..usize::BITS).map(|power| 1usize << power);
     for step in steps.take_while(|step| REACH * step < depth) {
@@ -183,7 +191,9 @@ fn ascend(ancestors: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
             break;
         };
         ancestors[index].fd = Some(fd);
-        close_distant(&mut ancestors[..index]);
+        // Reopening repeats the descent, which is now at depth `index`. Close the same levels above
+        // it as the descent did, so that no more descriptors are needed.
+        close_distant_levels(&mut ancestors[..index]);
     }
     let mut level = ancestors.pop()?;
     let fd = level.fd.take()?;
@@ -191,7 +201,7 @@ fn ascend(ancestors: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
 }
 
 impl Level {
-    fn of(name: CString, fd: &OwnedFd) -> io::Result<Level> {
+    fn new(name: CString, fd: &OwnedFd) -> io::Result<Level> {
         Ok(Level {
             name,
             identity: identity(fd)?,
