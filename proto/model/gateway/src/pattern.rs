@@ -77,7 +77,7 @@ impl CpuBudget {
 
 impl<H: Ord> CpuBudgets<H> {
     /// Runs `matching` with the budget of `key`.
-    pub fn charge<T>(&mut self, key: H, matching: impl FnOnce(&mut CpuBudget) -> T) -> T {
+    pub fn with_budget_of<T>(&mut self, key: H, matching: impl FnOnce(&mut CpuBudget) -> T) -> T {
         let cpu_budget = self.left.entry(key).or_default();
         if self.spent > MAX_TOTAL_STEPS {
             cpu_budget.0 = cpu_budget.0.min(REDUCED_MAX_STEPS);

@@ -33,6 +33,7 @@ fn may_be_alternation(expression: &str) -> bool {
         let skipped = match rest {
             [] => return false,
             [b'|', ..] if open_groups <= 0 => return true,
+            // Even an escaped `|` counts, because an empty prefix is always safe.
             [b'\\', next, ..] if *next != b'|' => 2,
             [b'[', after @ ..] => {
                 open_classes += 1;

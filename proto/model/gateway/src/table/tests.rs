@@ -1,23 +1,29 @@
 //! Tests which Gateway API route a request matches.
 //!
-//! A *guard* is a rule without backends, which blocks the requests that it matches.
+//! A *guard* is a rule without backends, which blocks the requests that it matches. A route that
+//! was not accepted is *closed*: it keeps only its guards, and they block only requests that
+//! another route of its namespace would serve.
 
 use serde_json::{Value, from_value, json};
 
 use super::*;
 
-/// A route in the namespace `a` with the single match `given`. The route's target is its own name,
-/// so that `find` can return the name.
-fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&'static str>> {
+/// A route in the namespace `a` with a single match. The route's target is its own name, so that
+/// `find` can return the name.
+fn route_in_a(
+    name: &'static str,
+    hostnames: &[&str],
+    route_match: Value,
+) -> Arc<Compiled<&'static str>> {
     let route = json!({
         "name": {"namespace": "a", "name": name}, "parents": [{"uid": "g", "listener": "l"}],
-        "hostnames": hostnames, "rules": [{"matches": [given]}],
+        "hostnames": hostnames, "rules": [{"matches": [route_match]}],
     });
     Arc::new(Compiled::new(from_value(route).unwrap(), |_| name).unwrap())
 }
 
 /// The name of the route that a request matches. `line` is the method, the host and the path with
-/// its query, followed by any values of the header `version`.
+/// its query, followed by any values of the header `version`, as in `GET a.test /?q=x 2`.
 fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>, TooCostly> {
     let words = Vec::from_iter(line.split(' '));
     let (method, host, target) = (words[0], words[1], words[2]);
@@ -38,21 +44,21 @@ fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>,
 fn the_most_specific_match_wins_whatever_the_insertion_order() {
     let version = json!([{"name": "Version", "value": "2"}]);
     let mut routes = vec![
-        route("root", &[], json!({})),
-        route("same, later name", &[], json!({})),
-        route("prefix", &[], json!({"path": {"prefix": "/a"}})),
-        route("longer", &[], json!({"path": {"prefix": "/a/b"}})),
-        route("exact", &[], json!({"path": {"exact": "/a/b"}})),
-        route("regex", &[], json!({"path": {"regex": "/a/b/[0-9]+"}})),
-        route("method", &[], json!({"method": "PUT"})),
-        route("header", &[], json!({"headers": version})),
-        route(
+        route_in_a("root", &[], json!({})),
+        route_in_a("same, later name", &[], json!({})),
+        route_in_a("prefix", &[], json!({"path": {"prefix": "/a"}})),
+        route_in_a("longer", &[], json!({"path": {"prefix": "/a/b"}})),
+        route_in_a("exact", &[], json!({"path": {"exact": "/a/b"}})),
+        route_in_a("regex", &[], json!({"path": {"regex": "/a/b/[0-9]+"}})),
+        route_in_a("method", &[], json!({"method": "PUT"})),
+        route_in_a("header", &[], json!({"headers": version})),
+        route_in_a(
             "query",
             &[],
             json!({"query": [{"name": "q", "value": "x y"}]}),
         ),
-        route("wildcard", &["*.b.test"], json!({})),
-        route("host", &["a.b.test"], json!({"path": {"prefix": "/own"}})),
+        route_in_a("wildcard", &["*.b.test"], json!({})),
+        route_in_a("host", &["a.b.test"], json!({"path": {"prefix": "/own"}})),
     ];
     for _ in 0..2 {
         let mut table = Table::default();
@@ -77,7 +83,7 @@ fn the_most_specific_match_wins_whatever_the_insertion_order() {
         }
         let before = table.clone();
         routes.iter().for_each(|route| table.remove(route));
-        assert!(table.buckets.is_empty() && table.hosts.is_empty());
+        assert!(table.buckets.is_empty() && table.candidates_per_host.is_empty());
         assert_eq!(find(&before, "GET a.test /"), Ok(Some("root")));
         routes.reverse();
     }
@@ -86,8 +92,8 @@ fn the_most_specific_match_wins_whatever_the_insertion_order() {
 #[test]
 fn a_request_over_the_regex_budget_fails_instead_of_matching_a_less_specific_route() {
     let mut table = Table::default();
-    table.insert(&route("open", &[], json!({})));
-    table.insert(&route(
+    table.insert(&route_in_a("open", &[], json!({})));
+    table.insert(&route_in_a(
         "guarded",
         &[],
         json!({"path": {"regex": "/(a*){50}.*"}}),
@@ -107,7 +113,7 @@ fn a_rule_matches_every_spelling_of_its_path() {
         ("regex", "/büro/.*", "/b%c3%bcro/a"),
     ] {
         let mut table = Table::default();
-        table.insert(&route("own", &[], json!({"path": {kind: path}})));
+        table.insert(&route_in_a("own", &[], json!({"path": {kind: path}})));
         assert_eq!(
             find(&table, &format!("GET a.test {sent}")),
             Ok(Some("own")),
@@ -117,7 +123,7 @@ fn a_rule_matches_every_spelling_of_its_path() {
 }
 
 /// A route with eight matches of the same regular expression. It is older than the routes that
-/// `route` builds, and so takes precedence. Without `backends`, its rule is a guard.
+/// `route_in_a` builds, and so takes precedence. Without `backends`, its rule is a guard.
 fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
     let route = json!({
         "name": {"namespace": namespace, "name": "first"}, "parents": [{"uid": "g", "listener": "l"}], "created": -1,
@@ -139,7 +145,7 @@ fn the_regex_step_budget_for_route_matching_is_per_namespace() {
         ("b", json!([]), Err(TooCostly)),
     ] {
         let mut table = Table::default();
-        table.insert(&route("own", &[], json!({"path": {"regex": "/x+"}})));
+        table.insert(&route_in_a("own", &[], json!({"path": {"regex": "/x+"}})));
         let costly = regex_route(namespace, "/(x*){50}[yz]", backends);
         table.insert(&Arc::new(Compiled::new(costly, |_| "costly").unwrap()));
         assert_eq!(
@@ -158,7 +164,7 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
         "[a-z/]{1,120}[A-Z]",
     ] {
         let mut table = Table::default();
-        table.insert(&route("own", &[], json!({})));
+        table.insert(&route_in_a("own", &[], json!({})));
         let mut others = vec![regex_route("b", expression, json!([])); 50];
         // These rules are not guards. They use up the budget of their namespace before the
         // guards are tried.
@@ -174,23 +180,38 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
     }
 }
 
+/// A table with only the route `closed`, which guards `/admin/`.
+fn table_with_closed_route(namespace: &str) -> Table<&'static str> {
+    // Lookahead is unsupported, so the guard matches by the expression's literal prefix instead.
+    let no_backends = json!([]);
+    let rejected = regex_route(namespace, "(?i)^/Admin/(?!public)", no_backends);
+    let closed = Compiled::new(rejected.closed().unwrap(), |_| "closed").unwrap();
+    let mut table = Table::default();
+    table.insert(&Arc::new(closed));
+    table
+}
+
 #[test]
-fn a_route_that_is_not_accepted_keeps_its_guards_in_its_namespace() {
-    for (namespace, expected) in [("a", "closed"), ("b", "open")] {
-        let mut table = Table::default();
-        // `closed` reduces a route that was not accepted to its guards. Lookahead is unsupported,
-        // so this guard blocks by the expression's literal prefix, `/admin/`.
-        let closed = regex_route(namespace, "(?i)^/Admin/(?!public)", json!([])).closed();
-        table.insert(&Arc::new(
-            Compiled::new(closed.unwrap(), |_| "closed").unwrap(),
-        ));
+fn a_closed_route_alone_matches_no_request() {
+    for namespace in ["a", "b"] {
+        let table = table_with_closed_route(namespace);
         assert_eq!(find(&table, "GET a.test /admin/a"), Ok(None));
-        table.insert(&route("open", &[], json!({})));
+    }
+}
+
+#[test]
+fn a_closed_route_hides_its_paths_only_from_the_routes_of_its_namespace() {
+    for (closed_namespace, expected) in [("a", "closed"), ("b", "open")] {
+        let mut table = table_with_closed_route(closed_namespace);
+        table.insert(&route_in_a("open", &[], json!({})));
         assert_eq!(find(&table, "GET a.test /admin/a"), Ok(Some(expected)));
         assert_eq!(find(&table, "GET a.test /shop"), Ok(Some("open")));
     }
-    assert_eq!(
-        regex_route("a", "(", json!([{"weight": 1, "service": 0}])).closed(),
-        None
-    );
+}
+
+#[test]
+fn a_route_without_guards_has_no_closed_form() {
+    let service = json!([{"weight": 1, "service": 0}]);
+    let invalid_expression = "(";
+    assert_eq!(regex_route("a", invalid_expression, service).closed(), None);
 }
