@@ -233,7 +233,7 @@ impl Options {
     }
 
     /// Whether `self` and `other` have exactly the same guards.
-    pub(crate) fn has_guards_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_guards(&self, other: &Self) -> bool {
         fn guards(options: &Options) -> impl PartialEq {
             let features = options
                 .features

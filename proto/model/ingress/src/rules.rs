@@ -1,12 +1,12 @@
-//! Compiles one Ingress of the built-in class into items for the routing table, independently of
-//! any other Ingress.
+//! Compiles one Ingress of the built-in class into [`Rules`], independently of any other Ingress.
+//! [`Rules::of`] is the entry point. The result is a list of *items* for the routing table. For
+//! example, the prefix `/cart/` and a TLS Secret for `a.test` compile to three items on that host:
+//! `Host`, `Prefix("/cart", 0)` and `Certificate(0)`.
 //!
-//! An *item* is one thing that the Ingress contributes on one host, such as a path or a
-//! certificate. Rules that exceed the namespace's memory budget are not served.
-//!
-//! [`Rules::of`] is the entry point. For example, an Ingress with the prefix `/cart/` and a TLS
-//! Secret for `a.test` compiles to three items on that host: `Host`, `Prefix("/cart", 0)` and
-//! `Certificate(0)`.
+//! - A *rule* is one path or default backend, unless a comment says `spec.rules`.
+//! - A [`Claim`] is a host, or a rule without a host. Only one namespace can own it.
+//! - A [`Rank`] says when a claim was made. The lowest (earliest) rank wins.
+//! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
 
 mod hosts;
 pub(crate) mod left_out;
@@ -40,32 +40,8 @@ pub(crate) const MAX_PATH: usize = 1024;
 pub(crate) const MAX_PROBLEMS: usize = 8;
 /// The backend index that stands for [`Rules::no_service`].
 pub(crate) const NO_SERVICE: usize = usize::MAX;
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Port {
-    Number(i32),
-    Name(String),
-    /// The Service's first port, for the annotation `default-backend`.
-    First,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub struct Backend {
-    pub ingress: Arc<ObjectName>,
-    /// The Service's name, in the Ingress's namespace.
-    pub service: String,
-    pub port: Port,
-    pub options: Arc<Options>,
-    /// This backend's index in [`Rules::backends`].
-    pub index: usize,
-}
-
-impl Backend {
-    /// Identifies the Service in an affinity cookie.
-    pub fn key(&self) -> u64 {
-        service_key(&self.ingress.namespace, &self.service)
-    }
-}
+const WITH_DEFAULT_BACKEND: bool = true;
+const WITHOUT_DEFAULT_BACKEND: bool = false;
 
 /// A compiled Ingress.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,7 +54,7 @@ pub struct Rules {
     pub secrets: Vec<ObjectName>,
     /// The bytes that the Ingress uses of its namespace's budget.
     pub cost: usize,
-    /// The bytes that the Ingress uses of the separate budget for nginx snippets and aliases.
+    /// The bytes that the Ingress uses of the separate budget for snippets and aliases (*extras*).
     pub extras: usize,
     /// A placeholder backend for requests to which the proxy itself responds.
     pub(crate) no_service: Option<Box<Backend>>,
@@ -87,31 +63,17 @@ pub struct Rules {
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
     pub(crate) problems: Vec<Problem>,
-    /// All the paths of the Ingress if it has a *guard*: an annotation that restricts access, such
-    /// as authentication or an allowlist. Otherwise the list is empty.
+    /// All the paths of the Ingress if it has a guard. Otherwise the list is empty.
     pub(crate) guarded: Vec<Guarded>,
-    /// The hosts on which this Ingress makes ingress-nginx treat every path as a regular
-    /// expression.
+    /// The hosts on which this Ingress makes ingress-nginx treat all paths as regular expressions.
     pub(crate) regex_hosts: Vec<Arc<str>>,
-}
-
-/// A guarded path, with the details that decide which requests the path would match in
-/// ingress-nginx.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Guarded {
-    /// The index of the path's item in [`Rules::items`].
-    pub item: usize,
-    pub is_implementation_specific: bool,
-    /// Whether the prefix had a trailing slash. The item stores the prefix without it.
-    pub has_last_slash: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// If namespaces compete for one host or path, the lowest (earliest) rank wins. An item
-    /// normally ranks by when the Ingress was created. A `Host` item, or a rule without a host,
-    /// ranks by when it was added to the Ingress.
+    /// For a host or a rule without a host, this is when it was added to the Ingress. Other items
+    /// normally rank by when the Ingress was created.
     pub rank: Rank,
     pub kind: Kind,
 }
@@ -133,84 +95,42 @@ pub(crate) enum Kind {
     Certificate(usize),
     /// A further host from `server-alias` or `from-to-www-redirect`.
     Alias(Box<Alias>),
-    /// Catches the requests that no other rule of its host matches.
-    Unmatched {
+    /// Matches the requests that no rule of its host matches, so that a redirect or a snippet
+    /// applies to them. `has_paths` says whether the Ingress has any path on that host.
+    CatchAll {
         has_paths: bool,
     },
     /// Stands for guarded rules that are not served, so that their requests get 403.
     LeftOut(Box<LeftOut>),
 }
 
-impl Item {
-    /// Whether this is the path of one ACME HTTP-01 challenge, as cert-manager's solver creates it.
-    pub fn is_solver(&self) -> bool {
-        let token = self
-            .kind
-            .text()
-            .strip_prefix(acme::PATH)
-            .unwrap_or_default();
-        !token.is_empty()
-            && token
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    }
+/// A guarded path, with the details that decide which requests it matches in ingress-nginx.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Guarded {
+    /// The index of the path's item in [`Rules::items`].
+    pub item: usize,
+    pub is_implementation_specific: bool,
+    /// Whether the prefix had a trailing slash. The item stores the prefix without it.
+    pub has_last_slash: bool,
 }
 
-impl Kind {
-    pub fn backend(&self) -> Option<usize> {
-        match self {
-            Self::Exact(_, index)
-            | Self::Prefix(_, index)
-            | Self::Pattern(_, index)
-            | Self::Default(index) => Some(*index),
-            Self::Canary(kind) => kind.backend(),
-            Self::Alias(_) | Self::Unmatched { .. } => Some(NO_SERVICE),
-            Self::Host | Self::Certificate(_) | Self::LeftOut(_) => None,
-        }
-    }
-
-    /// The rule's normalized path and its type. `None` if the item is not a rule.
-    pub fn rule(&self) -> Option<Claim<'_>> {
-        Some(match self {
-            Self::Exact(path, _) => Claim::ExactPath(path),
-            Self::Prefix(path, _) => Claim::PathPrefix(path),
-            Self::Pattern(pattern, _) if pattern.is_exact => {
-                Claim::ExactPath(pattern.normal_text())
-            }
-            Self::Pattern(pattern, _) => {
-                Claim::PathPrefix(pattern.normal_text().trim_end_matches('/'))
-            }
-            Self::Default(_) => Claim::DefaultBackend,
-            Self::Canary(kind) => return kind.rule(),
-            _ => return None,
-        })
-    }
-
-    /// The rule's path, for messages.
-    pub fn text(&self) -> &str {
-        if let Self::Pattern(pattern, _) = self {
-            return &pattern.text;
-        }
-        match self.rule() {
-            Some(Claim::ExactPath(path) | Claim::PathPrefix(path)) if !path.is_empty() => path,
-            _ => "/",
-        }
-    }
+#[derive(Debug, PartialEq, Eq)]
+pub struct Backend {
+    pub ingress: Arc<ObjectName>,
+    /// The Service's name, in the Ingress's namespace.
+    pub service: String,
+    pub port: Port,
+    pub options: Arc<Options>,
+    /// This backend's index in [`Rules::backends`].
+    pub index: usize,
 }
 
-/// The state while one Ingress is compiled. The result accumulates in `rules`.
-struct Compiler<'a> {
-    rules: Rules,
-    /// The rank of each `Claim`: a host or rule that the Ingress asks to serve.
-    ranks: BTreeMap<Claim<'a>, Rank>,
-    /// The indexes of the backends and Secrets that `rules` already has, to avoid duplicates.
-    backends: HashMap<(&'a str, Port), usize>,
-    secrets: HashMap<&'a str, usize>,
-    /// The hosts seen so far. The flag is true if a rule names the host, and false if it appears
-    /// only in `tls` or as an alias.
-    hosts: BTreeMap<&'a str, (Arc<str>, bool)>,
-    /// The guarded paths that cannot be served. They become `LeftOut` items.
-    left_out: left_out::Entries<'a>,
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Port {
+    Number(i32),
+    Name(String),
+    /// The Service's first port, for the annotation `default-backend`.
+    First,
 }
 
 impl Rules {
@@ -220,17 +140,16 @@ impl Rules {
             return None;
         }
         let meta = &ingress.metadata;
-        // The spec and those of its rules that fit into the budget, or `None` if nothing is served.
+        // The spec and the `spec.rules` within the namespace's memory budget, or `None`.
         let served_part = served::part(ingress);
         let (options, shared_with, option_problems) =
             Options::parse(meta.namespace(), meta.annotations.as_ref());
         let options = Arc::new(options);
         let aliases = claims::served_aliases(ingress);
         let mut compiler = Compiler {
-            rules: Self {
+            compiled: Self {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
-                // An Ingress that is not served at all keeps no options, since their memory would
-                // not be charged to any budget.
+                // An unserved Ingress keeps no options, since no budget would pay for their memory.
                 options: served_part.map(|_| options.clone()).unwrap_or_default(),
                 no_service: None,
                 backends: Vec::new(),
@@ -254,10 +173,10 @@ impl Rules {
             compiler.report("BudgetExceeded", message);
         }
         let Some((spec, spec_rules)) = served_part else {
-            // No rule is served. Requests for the guarded ones must still get 403, so add `LeftOut`
-            // items.
-            compiler.add_left_out_items(ingress, &options, None);
-            return Some(compiler.rules);
+            // No rule is served, but requests for the guarded ones must still get 403.
+            let served_count = None;
+            compiler.add_left_out_items(ingress, &options, served_count);
+            return Some(compiler.compiled);
         };
         for problem in option_problems {
             compiler.report(problem.reason, problem.message);
@@ -266,9 +185,8 @@ impl Rules {
         let default_backend = spec.default_backend.as_ref();
         let default_index = default_backend.and_then(|backend| compiler.add_backend(backend));
         if spec_rules.is_empty() {
-            // Without rules, the default backend applies to any host.
-            let has_rule = true;
-            compiler.host(ANY, has_rule);
+            // Without `spec.rules`, the default backend applies to any host.
+            compiler.add_host(ANY, WITH_DEFAULT_BACKEND);
         }
         for rule in spec_rules {
             compiler.compile_rule(rule);
@@ -282,12 +200,12 @@ impl Rules {
             compiler.add_service_port(service, Port::First);
         }
         compiler.add_app_root_paths();
-        compiler.add_unmatched(spec_rules);
+        compiler.add_catch_alls(spec_rules);
         compiler.add_aliases(&aliases, &claims::alias_ranks(ingress));
         compiler.add_left_out_items(ingress, &options, Some(spec_rules.len()));
         // All hosts of rules and aliases are now known.
-        compiler.finish(default_index, &certificates(spec), &aliases);
-        Some(compiler.rules)
+        compiler.add_defaults_and_certificates(default_index, &certificates(spec), &aliases);
+        Some(compiler.compiled)
     }
 
     /// Whether this Ingress has a guard, a `server-snippet` or `LeftOut` items. Each of these can
@@ -302,40 +220,116 @@ impl Rules {
     }
 }
 
+impl Backend {
+    /// Identifies the Service in an affinity cookie.
+    pub fn key(&self) -> u64 {
+        service_key(&self.ingress.namespace, &self.service)
+    }
+}
+
+impl Item {
+    /// Whether this is the path of one ACME HTTP-01 challenge, as cert-manager's solver creates it.
+    pub fn is_acme_solver(&self) -> bool {
+        let token = self
+            .kind
+            .path_text()
+            .strip_prefix(acme::PATH)
+            .unwrap_or_default();
+        !token.is_empty()
+            && token
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    }
+}
+
+impl Kind {
+    pub fn backend(&self) -> Option<usize> {
+        match self {
+            Self::Exact(_, index)
+            | Self::Prefix(_, index)
+            | Self::Pattern(_, index)
+            | Self::Default(index) => Some(*index),
+            Self::Canary(kind) => kind.backend(),
+            Self::Alias(_) | Self::CatchAll { .. } => Some(NO_SERVICE),
+            Self::Host | Self::Certificate(_) | Self::LeftOut(_) => None,
+        }
+    }
+
+    /// The rule's normalized path and its type, as a `Claim`. `None` if the item is not a rule.
+    pub fn path_and_type(&self) -> Option<Claim<'_>> {
+        Some(match self {
+            Self::Exact(path, _) => Claim::ExactPath(path),
+            Self::Prefix(path, _) => Claim::PathPrefix(path),
+            Self::Pattern(pattern, _) if pattern.is_exact => {
+                Claim::ExactPath(pattern.normal_text())
+            }
+            Self::Pattern(pattern, _) => {
+                Claim::PathPrefix(pattern.normal_text().trim_end_matches('/'))
+            }
+            Self::Default(_) => Claim::DefaultBackend,
+            Self::Canary(kind) => return kind.path_and_type(),
+            _ => return None,
+        })
+    }
+
+    /// The rule's path, for messages.
+    pub fn path_text(&self) -> &str {
+        if let Self::Pattern(pattern, _) = self {
+            return &pattern.text;
+        }
+        match self.path_and_type() {
+            Some(Claim::ExactPath(path) | Claim::PathPrefix(path)) if !path.is_empty() => path,
+            _ => "/",
+        }
+    }
+}
+
+/// The state while one Ingress is compiled.
+struct Compiler<'a> {
+    compiled: Rules,
+    ranks: BTreeMap<Claim<'a>, Rank>,
+    /// The indexes of the backends and Secrets that `compiled` has, to avoid duplicates.
+    backends: HashMap<(&'a str, Port), usize>,
+    secrets: HashMap<&'a str, usize>,
+    /// The hosts seen so far, each with whether it gets the default backend.
+    hosts: BTreeMap<&'a str, (Arc<str>, bool)>,
+    /// The guarded paths that cannot be served. They become `LeftOut` items.
+    left_out: left_out::Entries<'a>,
+}
+
 impl<'a> Compiler<'a> {
     /// Compiles one entry of `spec.rules`: its host, and then each path.
-    fn compile_rule(&mut self, rule: &'a IngressRule) {
-        let name = rule.host.as_deref().unwrap_or(ANY);
-        let host = self.host(name, true);
-        for path in rule.http.iter().flat_map(|http| &http.paths) {
+    fn compile_rule(&mut self, spec_rule: &'a IngressRule) {
+        let name = spec_rule.host.as_deref().unwrap_or(ANY);
+        let host = self.add_host(name, WITH_DEFAULT_BACKEND);
+        for path in spec_rule.http.iter().flat_map(|http| &http.paths) {
             if path.path.as_ref().is_some_and(|text| text.len() > MAX_PATH) {
                 let message = format!("a path of more than {MAX_PATH} bytes is not served");
                 self.report("InvalidPath", message);
             } else if let Some(backend) = self.add_backend(&path.backend) {
-                let first = self.rules.items.len();
+                let first_item = self.compiled.items.len();
                 self.compile_path(&host, path, backend);
-                self.note_guarded(path, first);
+                self.note_guarded(path, first_item);
                 continue;
             }
             // The path is too long, or has no usable backend. If it is guarded, its requests must
             // not fall through to a less specific rule.
-            if self.rules.options.is_guarded() {
+            if self.compiled.options.is_guarded() {
                 self.left_out.add_path(name, path);
             }
         }
     }
 
-    /// If the Ingress has a guard, records the items of `path` as guarded. They are the items from
-    /// the index `first` on.
-    fn note_guarded(&mut self, path: &HTTPIngressPath, first: usize) {
-        let rules = &mut self.rules;
-        if !rules.options.is_guarded() || rules.options.canary().is_some() {
+    /// If the Ingress has a guard, records the items of `path`, from `first_item` on, as guarded.
+    fn note_guarded(&mut self, path: &HTTPIngressPath, first_item: usize) {
+        let compiled = &mut self.compiled;
+        if !compiled.options.is_guarded() || compiled.options.canary().is_some() {
             return;
         }
         let ends_in_slash = path.path.as_ref().is_some_and(|text| text.ends_with('/'));
-        rules
+        compiled
             .guarded
-            .extend((first..rules.items.len()).map(|item| Guarded {
+            .extend((first_item..compiled.items.len()).map(|item| Guarded {
                 item,
                 is_implementation_specific: path.path_type == "ImplementationSpecific",
                 has_last_slash: ends_in_slash && path.path_type != "Exact",
@@ -351,10 +345,10 @@ impl<'a> Compiler<'a> {
             Claim::PathPrefix(text) => Kind::Prefix(normal(text).into(), backend),
             _ => return,
         };
-        let options = self.rules.options.clone();
+        let options = self.compiled.options.clone();
         // A canary's path is never matched against requests. It only identifies the main rule.
         if options.canary().is_some() {
-            return self.add(host, claim, literal);
+            return self.add_item(host, claim, literal);
         }
         let features = options.features.as_deref();
         let is_exact = matches!(literal, Kind::Exact(..));
@@ -363,14 +357,14 @@ impl<'a> Compiler<'a> {
             .and_then(|enabled| enabled.rewrite.as_ref())
             .is_some_and(|rewrite| *rewrite.text != *text);
         let uses_regex = features.is_some_and(|enabled| enabled.use_regex);
-        if (rewrites || uses_regex) && self.rules.regex_hosts.last() != Some(host) {
-            self.rules.regex_hosts.push(host.clone());
+        if (rewrites || uses_regex) && self.compiled.regex_hosts.last() != Some(host) {
+            self.compiled.regex_hosts.push(host.clone());
         }
         let is_pattern = rewrites || (uses_regex && text != "/");
         if is_pattern {
             return self.add_pattern(host, claim, text, is_exact, backend);
         }
-        self.add(host, claim, literal);
+        self.add_item(host, claim, literal);
         if !looks_like_regex(text) {
             return;
         }
@@ -397,7 +391,7 @@ impl<'a> Compiler<'a> {
         is_exact: bool,
         backend: usize,
     ) {
-        let is_guarded = self.rules.options.is_guarded();
+        let is_guarded = self.compiled.options.is_guarded();
         let pattern = match PathPattern::new(text, is_exact) {
             Ok(pattern) => pattern,
             Err(why) => {
@@ -417,29 +411,29 @@ impl<'a> Compiler<'a> {
                 PathPattern::closed(text, is_exact)
             }
         };
-        self.add(host, claim, Kind::Pattern(pattern.into(), backend));
+        self.add_item(host, claim, Kind::Pattern(pattern.into(), backend));
     }
 
     /// Adds the exact path `/` to each host that has no rule for `/`, if `app-root` is set. That
     /// annotation redirects `/` even if the Ingress does not serve that path.
     fn add_app_root_paths(&mut self) {
-        let features = self.rules.options.features.as_ref();
+        let features = self.compiled.options.features.as_ref();
         if features.is_none_or(|enabled| enabled.app_root.is_none() || enabled.canary.is_some()) {
             return;
         }
         // Maps each host to the backend of its first path, or to `None` if it has a rule for `/`.
         let mut roots = BTreeMap::new();
-        for item in self.rules.items.iter().filter(|item| *item.host != *ANY) {
+        for item in self.compiled.items.iter().filter(|item| *item.host != *ANY) {
             if let Some(backend) = item.kind.backend() {
                 let root = roots.entry(item.host.clone()).or_insert(Some(backend));
-                if item.kind.text() == "/" {
+                if item.kind.path_text() == "/" {
                     *root = None;
                 }
             }
         }
         for (host, backend) in roots {
             if let Some(backend) = backend {
-                self.add(
+                self.add_item(
                     &host,
                     Claim::ExactPath("/"),
                     Kind::Exact("/".into(), backend),
@@ -448,8 +442,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Gives each host its default backend and its certificate.
-    fn finish(
+    fn add_defaults_and_certificates(
         &mut self,
         default: Option<usize>,
         certificates: &BTreeMap<&'a str, &'a str>,
@@ -458,12 +451,12 @@ impl<'a> Compiler<'a> {
         // Rules without a host also serve the hosts that only `tls` names.
         if self.hosts.contains_key(ANY) {
             for host in certificates.keys() {
-                self.host(host, false);
+                self.add_host(host, WITHOUT_DEFAULT_BACKEND);
             }
         }
-        for (name, (host, has_rule)) in std::mem::take(&mut self.hosts) {
-            if let Some(backend) = default.filter(|_| has_rule) {
-                self.add(&host, Claim::DefaultBackend, Kind::Default(backend));
+        for (name, (host, gets_default)) in std::mem::take(&mut self.hosts) {
+            if let Some(backend) = default.filter(|_| gets_default) {
+                self.add_item(&host, Claim::DefaultBackend, Kind::Default(backend));
             }
             // Prefer the host's own certificate, then its wildcard's, then that of the host that it
             // is an alias of, and last the one for any host.
@@ -476,38 +469,39 @@ impl<'a> Compiler<'a> {
                 let kind = Kind::Certificate(secret);
                 if aliases.contains_key(name) {
                     // The last rank lets any certificate of the host itself take precedence.
-                    self.rules.items.push(Item {
+                    self.compiled.items.push(Item {
                         host,
                         rank: Rank::LAST,
                         kind,
                     });
                 } else {
-                    self.add(&host, Claim::DefaultCertificate, kind);
+                    self.add_item(&host, Claim::DefaultCertificate, kind);
                 }
             }
         }
-        self.rules.items.shrink_to_fit();
-        self.rules.backends.shrink_to_fit();
+        self.compiled.items.shrink_to_fit();
+        self.compiled.backends.shrink_to_fit();
     }
 
-    /// Registers a host, and on the first call for that host adds the item that claims it.
-    fn host(&mut self, name: &'a str, has_rule: bool) -> Arc<str> {
+    /// Registers a host, and on the first call for that host adds the item that claims it. A host
+    /// that appears only in `tls` or as an alias does not get the default backend.
+    fn add_host(&mut self, name: &'a str, gets_default: bool) -> Arc<str> {
         if let Some((host, _)) = self.hosts.get(name) {
             return host.clone();
         }
         let host = Arc::<str>::from(name);
-        self.hosts.insert(name, (host.clone(), has_rule));
+        self.hosts.insert(name, (host.clone(), gets_default));
         if let Some(&rank) = self.ranks.get(&Claim::Host(name)) {
             let (host, kind) = (host.clone(), Kind::Host);
-            self.rules.items.push(Item { host, rank, kind });
+            self.compiled.items.push(Item { host, rank, kind });
         }
         host
     }
 
-    /// Adds an item. On a named host, it ranks by the Ingress's creation time. If `host` is
-    /// [`ANY`], it gets the rank of `claim`.
-    fn add(&mut self, host: &Arc<str>, claim: Claim<'a>, kind: Kind) {
-        let is_canary = self.rules.options.canary().is_some() && kind.backend().is_some();
+    /// Adds an item, ranked by the Ingress's creation time. `claim` matters only if `host` is
+    /// [`ANY`]: the item then gets the rank of that claim.
+    fn add_item(&mut self, host: &Arc<str>, claim: Claim<'a>, kind: Kind) {
+        let is_canary = self.compiled.options.canary().is_some() && kind.backend().is_some();
         let kind = if is_canary {
             Kind::Canary(kind.into())
         } else {
@@ -515,10 +509,10 @@ impl<'a> Compiler<'a> {
         };
         let rank = match self.ranks.get(&claim) {
             Some(&claimed) if **host == *ANY => claimed,
-            _ => self.rules.created,
+            _ => self.compiled.created,
         };
         let host = host.clone();
-        self.rules.items.push(Item { host, rank, kind });
+        self.compiled.items.push(Item { host, rank, kind });
     }
 
     fn add_backend(&mut self, given: &'a IngressBackend) -> Option<usize> {
@@ -536,12 +530,12 @@ impl<'a> Compiler<'a> {
     fn add_service_port(&mut self, name: &'a str, port: Port) -> usize {
         let known = self.backends.entry((name, port.clone()));
         *known.or_insert_with(|| {
-            let index = self.rules.backends.len();
-            self.rules.backends.push(Backend {
-                ingress: self.rules.name.clone(),
+            let index = self.compiled.backends.len();
+            self.compiled.backends.push(Backend {
+                ingress: self.compiled.name.clone(),
                 service: name.into(),
                 port,
-                options: self.rules.options.clone(),
+                options: self.compiled.options.clone(),
                 index,
             });
             index
@@ -550,14 +544,14 @@ impl<'a> Compiler<'a> {
 
     fn add_secret(&mut self, name: &'a str) -> usize {
         *self.secrets.entry(name).or_insert_with(|| {
-            let name = ObjectName::new(&self.rules.name.namespace, name);
-            self.rules.secrets.push(name);
-            self.rules.secrets.len() - 1
+            let name = ObjectName::new(&self.compiled.name.namespace, name);
+            self.compiled.secrets.push(name);
+            self.compiled.secrets.len() - 1
         })
     }
 
     fn report(&mut self, reason: &'static str, message: String) {
-        let problems = &mut self.rules.problems;
+        let problems = &mut self.compiled.problems;
         let problem = Problem { reason, message };
         if problems.len() < MAX_PROBLEMS && !problems.contains(&problem) {
             problems.push(problem);
@@ -566,8 +560,7 @@ impl<'a> Compiler<'a> {
 }
 
 /// Returns the first few problems with the annotations of an Ingress. An annotation may have no
-/// effect, make the proxy refuse requests, or turn a path into a regular expression that is
-/// invalid.
+/// effect, make the proxy refuse requests, or turn a path into an invalid regular expression.
 pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
     let meta = &ingress.metadata;
     let (options, _, mut problems) = Options::parse(meta.namespace(), meta.annotations.as_ref());
@@ -582,8 +575,7 @@ pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
     problems
 }
 
-/// Returns the format and the name of the Secret that holds the users for an Ingress's basic
-/// authentication.
+/// Returns the format and the name of the Secret with the users for basic authentication.
 pub fn auth_users(ingress: &Ingress) -> Option<(Layout, ObjectName)> {
     let meta = &ingress.metadata;
     let (options, _, _) = Options::parse(meta.namespace(), meta.annotations.as_ref());

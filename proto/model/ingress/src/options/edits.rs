@@ -103,7 +103,7 @@ impl Edits {
 
     /// Appends the edits of an inner block of an nginx snippet. As in nginx, a block with
     /// `add_header` inherits no outer `add_header`.
-    pub(crate) fn nest(&mut self, inner: Self) -> Result<(), Refusal> {
+    pub(crate) fn append_inner(&mut self, inner: Self) -> Result<(), Refusal> {
         if inner.0.iter().any(|edit| matches!(edit, Edit::Add(..))) {
             self.0.retain(|edit| !matches!(edit, Edit::Add(..)));
         }

@@ -20,7 +20,7 @@ use ipnet::IpNet;
 use crate::options::edits::Edit;
 use crate::options::rewrite::Rewrite;
 use crate::options::template::Template;
-pub(crate) use run::{Flow, Run, Values};
+pub(crate) use run::{Flow, RuleVariables, Run};
 pub(crate) use tuning::size;
 
 pub(crate) const MAX_SNIPPET_BYTES: usize = 16 << 10;
@@ -94,12 +94,12 @@ struct Condition {
     is_negated: bool,
 }
 
-/// The value that an `if` tests. `Path` is `$uri` and `Target` is `$request_uri`. These two are
+/// The value that an `if` tests. `Path` is `$uri` and `RequestUri` is `$request_uri`. These two are
 /// tested for every way in which a backend might interpret the path, such as `%2F` as a slash.
 #[derive(Debug, PartialEq, Eq)]
 enum Subject {
     Path,
-    Target,
+    RequestUri,
     Other(Template),
 }
 

@@ -1,17 +1,19 @@
 //! Compiles the parts of an Ingress that concern whole hosts into items for the routing table:
 //!
-//! - Aliases, which are further hosts from `server-alias` or `from-to-www-redirect`.
-//! - Catch-all items, for redirects and nginx snippets that apply even if no path matches.
-//! - `LeftOut` items, which return 403 for protected rules that cannot be served.
+//! - `Alias`: a further host from `server-alias` or `from-to-www-redirect`.
+//! - `CatchAll`: matches every request, so that a redirect or a snippet applies where no path does.
+//! - `LeftOut`: returns 403 for guarded rules that cannot be served.
 //!
-//! The result is collected in `self.rules`. The host `ANY` stands for rules without a host.
+//! A *guard* is an annotation that can keep a request from its backend: authentication, an
+//! allowlist, a redirect, or a *snippet* (nginx configuration) that blocks or rewrites requests.
+//! The host `ANY` stands for rules without a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use super::left_out::Entries;
-use super::{ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port};
+use super::{ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port, WITHOUT_DEFAULT_BACKEND};
 use crate::options::Options;
 use crate::options::aliases::Alias;
 use crate::tenancy::claims::{Claim, Rank};
@@ -31,74 +33,75 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Adds a catch-all item for each host that has no paths, if the proxy can respond without a
-    /// backend, as with a redirect. With a restrictive `server-snippet`, every host gets one,
-    /// because that snippet also applies to requests that match no path.
-    pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
-        let options = self.rules.options.clone();
+    /// Adds a catch-all to each host of `spec_rules` that needs one:
+    ///
+    /// - A host without paths needs one if the proxy can respond by itself, as with a redirect.
+    /// - Every host needs one if the `server-snippet` is a guard, because that snippet also applies
+    ///   to requests that match no path.
+    pub(super) fn add_catch_alls(&mut self, spec_rules: &'a [IngressRule]) {
+        let options = self.compiled.options.clone();
         let features = options.features.as_ref();
-        // `guarding_snippet` is a `configuration-snippet` that may block or rewrite a request.
         let responds_without_backend = options.redirect().is_some()
             || options.guarding_snippet().is_some()
             || features.is_some_and(|enabled| {
                 enabled.app_root.is_some()
                     || enabled.rewrite.as_ref().is_some_and(|to| to.is_redirect())
             });
-        let has_restrictive_snippet = options
+        let has_guarding_server_snippet = options
             .server_snippet()
             .is_some_and(|snippet| snippet.restricts);
-        if options.canary().is_some() || !(responds_without_backend || has_restrictive_snippet) {
+        if options.canary().is_some() || !(responds_without_backend || has_guarding_server_snippet)
+        {
             return;
         }
         let host_of = |rule: &'a IngressRule| rule.host.as_deref().filter(|host| *host != ANY);
-        let with_paths = BTreeSet::from_iter(
-            rules
+        let hosts_with_paths = BTreeSet::from_iter(
+            spec_rules
                 .iter()
                 .filter(|rule| rule.http.is_some())
                 .filter_map(host_of),
         );
-        for name in BTreeSet::from_iter(rules.iter().filter_map(host_of)) {
-            let has_paths = with_paths.contains(name);
-            if has_restrictive_snippet || !has_paths {
-                self.add_without_service(name, Kind::Unmatched { has_paths });
+        for name in BTreeSet::from_iter(spec_rules.iter().filter_map(host_of)) {
+            let has_paths = hosts_with_paths.contains(name);
+            if has_guarding_server_snippet || !has_paths {
+                self.add_without_service(name, Kind::CatchAll { has_paths });
             }
         }
     }
 
-    /// Adds an item that routes to no Service. All such items share one placeholder backend.
+    /// Adds an item that routes to no Service, ranked by the Ingress's creation time. All such
+    /// items share one placeholder backend.
     fn add_without_service(&mut self, host: &'a str, kind: Kind) {
-        let has_rule = false;
-        let host = self.host(host, has_rule);
-        let rules = &mut self.rules;
-        rules.items.push(Item {
+        let host = self.add_host(host, WITHOUT_DEFAULT_BACKEND);
+        let compiled = &mut self.compiled;
+        compiled.items.push(Item {
             host,
-            rank: rules.created,
+            rank: compiled.created,
             kind,
         });
-        rules.no_service.get_or_insert_with(|| {
+        compiled.no_service.get_or_insert_with(|| {
             Box::new(Backend {
-                ingress: rules.name.clone(),
+                ingress: compiled.name.clone(),
                 service: String::new(),
                 port: Port::First,
-                options: rules.options.clone(),
+                options: compiled.options.clone(),
                 index: NO_SERVICE,
             })
         });
     }
 
-    /// Refuses the requests for rules that have a *guard* (an access restriction) but are not
-    /// served. Otherwise an unprotected `/` could serve the requests for a protected `/admin`.
+    /// Refuses the requests for guarded rules that are not served. Otherwise an unguarded `/` could
+    /// serve the requests for a guarded `/admin`.
     ///
-    /// `served_count` is the number of rules that fit into the namespace's memory budget, or `None`
-    /// if no part of the Ingress is served.
+    /// `served_count` is the number of `spec.rules` that fit into the namespace's memory budget, or
+    /// `None` if no part of the Ingress is served.
     pub(super) fn add_left_out_items(
         &mut self,
         ingress: &'a Ingress,
         options: &Options,
         served_count: Option<usize>,
     ) {
-        // `guards_hosts` means that the restriction covers whole hosts, and not only the listed
-        // paths. A canary routes nothing by itself, so it has no requests to refuse.
+        // A canary routes nothing by itself, so it has no requests to refuse.
         let has_guard =
             (options.is_guarded() || options.guards_hosts()) && options.canary().is_none();
         if !has_guard {
@@ -110,17 +113,18 @@ impl<'a> Compiler<'a> {
         // Each entry describes requests to refuse, and becomes one `LeftOut` item. The list already
         // has the guarded paths that were too long or had no usable backend.
         let mut entries = std::mem::take(&mut self.left_out);
-        let rules = spec.rules.as_deref().unwrap_or_default();
-        let default = spec.default_backend.as_ref();
+        let spec_rules = spec.rules.as_deref().unwrap_or_default();
+        let default_backend = spec.default_backend.as_ref();
         // A default backend that is not a Service is never served.
-        let has_unsupported_default = default.is_some_and(|backend| backend.service.is_none());
-        if rules.is_empty() && (has_unsupported_default || served_count.is_none()) {
+        let has_unsupported_default =
+            default_backend.is_some_and(|backend| backend.service.is_none());
+        if spec_rules.is_empty() && (has_unsupported_default || served_count.is_none()) {
             // The Ingress has only a default backend, which is left out.
             refuse_unmatched(&mut entries, ANY);
         }
-        for (number, rule) in rules.iter().enumerate() {
+        for (index, rule) in spec_rules.iter().enumerate() {
             let host = rule.host.as_deref().unwrap_or(ANY);
-            let is_within_budget = served_count.is_some_and(|count| number < count);
+            let is_within_budget = served_count.is_some_and(|count| index < count);
             if is_within_budget {
                 // The rule's paths are served, so only the default backend can be missing.
                 if has_unsupported_default {
@@ -130,8 +134,9 @@ impl<'a> Compiler<'a> {
                 // The rule is over the budget, and its guard would have covered the whole host.
                 refuse_whole_host(&mut entries, host);
             } else {
-                // The rule is over the budget. Refuse its catch-all, if it has one, and its paths.
-                if default.is_some() || rule.http.is_none() {
+                // The rule is over the budget. Refuse its paths, and also the requests that a
+                // default backend or a catch-all would have got.
+                if default_backend.is_some() || rule.http.is_none() {
                     refuse_unmatched(&mut entries, host);
                 }
                 for path in rule.http.iter().flat_map(|http| &http.paths) {
@@ -145,9 +150,9 @@ impl<'a> Compiler<'a> {
             self.report("PathClosed", message.into());
         }
         for (host, entry) in entries_by_host {
-            self.rules.items.push(Item {
+            self.compiled.items.push(Item {
                 host: host.into(),
-                rank: self.rules.created,
+                rank: self.compiled.created,
                 kind: Kind::LeftOut(entry.into()),
             });
         }

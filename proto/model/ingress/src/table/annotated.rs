@@ -19,7 +19,7 @@ use super::route::Route;
 use crate::options::edits::{Edit, Edits};
 use crate::options::path_pattern::Refusal;
 use crate::options::rewrite::{Rewritten, escaped_in_path};
-use crate::options::snippet::{Flow, Run, Snippet, Values};
+use crate::options::snippet::{Flow, RuleVariables, Run, Snippet};
 use crate::options::template::Variables;
 use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
@@ -193,7 +193,7 @@ impl<'a> Route<'a> {
     /// no endpoints.
     pub fn fallback(&self) -> Option<&'a Backend> {
         // That backend is stored last. The annotation names no port, so it has `Port::First`.
-        self.rules
+        self.ingress
             .backends
             .last()
             .filter(|backend| backend.port == Port::First)
@@ -222,8 +222,8 @@ impl<'a> Route<'a> {
         let applies = match &self.item.kind {
             // A path is not rewritten if `rewrite-target` equals it.
             Kind::Pattern(pattern, _) => annotation.text != pattern.text,
-            // `Unmatched` catches the requests that no other rule of the host matches.
-            Kind::Unmatched { .. } => true,
+            // A catch-all gets the requests that no other rule of the host matches.
+            Kind::CatchAll { .. } => true,
             _ => false,
         };
         if !applies {
@@ -281,7 +281,7 @@ impl<'a> Route<'a> {
         if run.is_denied && !matches!(flow, Flow::Respond(..)) {
             flow = Flow::Respond(StatusCode::FORBIDDEN, String::new());
         }
-        run.headers(route.backend.options.headers())?;
+        run.append_headers(route.backend.options.headers())?;
         // The backend gets the request ID that the snippets have used.
         if let Some(id) = id
             && let Ok(value) = HeaderValue::try_from(id)
@@ -291,7 +291,7 @@ impl<'a> Route<'a> {
         Ok(Outcome {
             flow,
             route,
-            new_target: run.target,
+            new_target: run.rewritten_target,
             edits: run.edits,
             content_type: run.content_type,
         })
@@ -313,7 +313,7 @@ impl<'a> Route<'a> {
     ) -> Result<(Flow, Self), Refusal> {
         let mut is_denied_by_host = false;
         for snippet in server_snippets {
-            let flow = run.server_snippet(snippet, self.path())?;
+            let flow = run.run_server_snippet(snippet, self.path())?;
             if matches!(flow, Flow::Respond(..)) {
                 return Ok((flow, *self));
             }
@@ -321,8 +321,8 @@ impl<'a> Route<'a> {
         }
         let host_edits = run.edits.clone();
         for _ in 0..MAX_REROUTES {
-            // `run.target` is `None` until a snippet rewrites the request.
-            let target_before = run.target.clone();
+            // `run.rewritten_target` is `None` until a snippet rewrites the request.
+            let target_before = run.rewritten_target.clone();
             let route = if target_before.is_some() {
                 self.reroute(host, run)?
             } else {
@@ -331,11 +331,13 @@ impl<'a> Route<'a> {
             // Forget a `deny` of the previous rule, but keep one of the host.
             run.is_denied = is_denied_by_host;
             let flow = match route.rule_snippet() {
-                Some(snippet) => run.rule_snippet(snippet)?,
+                Some(snippet) => run.run_rule_snippet(snippet)?,
                 None => Flow::Continue,
             };
             // This rule is the last one if its snippet has kept the target, or has stopped the run.
-            if run.target == target_before || matches!(flow, Flow::Break | Flow::Respond(..)) {
+            if run.rewritten_target == target_before
+                || matches!(flow, Flow::Break | Flow::Respond(..))
+            {
                 return Ok((flow, route));
             }
             // The path was rewritten. Drop the header edits of the previous rule, and run the
@@ -404,14 +406,14 @@ impl<'a> Route<'a> {
             return false;
         }
         // A guard is an annotation that restricts access.
-        !theirs.is_guarded() || theirs.has_guards_of(ours)
+        !theirs.is_guarded() || theirs.has_same_guards(ours)
     }
 
     /// The values of the built-in variables of snippets, such as `$namespace`, in the order of
     /// `RULE_VARIABLES`. `id` is the request ID, for both `$req_id` and `$request_id`.
-    fn rule_variables(&self, host: &str, id: String) -> Values {
-        let is_exact = !self.ingress_host.is_empty() && !self.ingress_host.starts_with('*');
-        let server_name = if is_exact { self.ingress_host } else { host };
+    fn rule_variables(&self, host: &str, id: String) -> RuleVariables {
+        let is_exact = !self.matched_host.is_empty() && !self.matched_host.starts_with('*');
+        let server_name = if is_exact { self.matched_host } else { host };
         let Backend {
             ingress,
             service,

@@ -22,24 +22,25 @@ impl Table {
         let scope = Scope::in_namespace(&route.backend.ingress.namespace, &route.item.host);
         let canary = self
             .index
-            .first(Slot::Canary(scope, route.item.kind.rule()?))?
+            .first(Slot::Canary(scope, route.item.kind.path_and_type()?))?
             .route(self)?
             .backend;
         let options = &canary.options;
-        (!options.is_guarded() || options.has_guards_of(&route.backend.options)).then_some(canary)
+        (!options.is_guarded() || options.has_same_guards(&route.backend.options)).then_some(canary)
     }
 
-    /// If a canary rule gets no requests, returns the reason. `item` is the rule, and `rules` is
+    /// If a canary rule gets no requests, returns the reason. `item` is the rule, and `ingress` is
     /// its compiled Ingress.
-    pub(super) fn canary_problem(&self, rules: &Rules, item: &Item) -> Option<Problem> {
-        let (namespace, rule) = (&rules.name.namespace, item.kind.rule()?);
+    pub(super) fn canary_problem(&self, ingress: &Rules, item: &Item) -> Option<Problem> {
+        let (namespace, rule) = (&ingress.name.namespace, item.kind.path_and_type()?);
         let oldest_canary = self.index.first(item.slot(namespace))?;
         // `rivals` lists every slot that could hold the main rule, as a literal or as an
         // expression.
-        let main_slots = Slot::rivals(Scope::new(namespace, &item.host), rule);
+        let main_slots = Slot::rivals(Scope::competing(namespace, &item.host), rule);
         let mut mains = main_slots.into_iter().flat_map(|slot| self.index.all(slot));
-        let main =
-            mains.find(|main| main.namespace() == namespace && main.item.kind.rule() == Some(rule));
+        let main = mains.find(|main| {
+            main.namespace() == namespace && main.item.kind.path_and_type() == Some(rule)
+        });
         let why = match main.and_then(|main| main.route(self)) {
             None => "no other Ingress of this namespace has that rule",
             Some(_) if !std::ptr::eq(oldest_canary.item, item) => "an older canary has it",
@@ -48,7 +49,7 @@ impl Table {
             }
             Some(_) => return None,
         };
-        let (host, path) = (&item.host, item.kind.text());
+        let (host, path) = (&item.host, item.kind.path_text());
         Some(Problem {
             reason: "CanaryIgnored",
             message: format!("the canary of {host}{path} gets no requests: {why}"),

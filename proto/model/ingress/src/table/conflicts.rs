@@ -1,38 +1,50 @@
-//! Reports the rules of an Ingress that are not served because they conflict with other rules, and
-//! finds the Ingresses whose conflicts a change may affect.
+//! Reports the rules of an Ingress that are not served because they conflict with other rules
+//! ([`Table::problems`]), and finds the Ingresses whose conflicts a change may affect
+//! ([`Table::affected`]).
 //!
-//! An Ingress is compiled into [`Rules`], with one [`Item`] for each host, path and so on. The
-//! table's index files items under keys, called [`Slot`]s. Items that want the same host or path
-//! share a slot, and the earliest normally wins. Other slots only list related Ingresses.
+//! An Ingress is compiled into [`Rules`], with one [`Item`] for each host, path and so on. Items
+//! that want the same host or path are the [`Claimant`]s of one [`Slot`] in the table's index, and
+//! the earliest normally wins. A slot named `With...` only lists the Ingresses that have some
+//! property. A [`Key`] is the stored form of a slot, and a [`Scope`] is a host within one
+//! namespace.
+//!
+//! A *cover* is a wildcard host, or the prefix `/` without a host. It *reserves* all that it
+//! matches, which keeps other namespaces out, but only if its namespace made the earliest claim
+//! among those hosts or paths:
+//!
+//! ```text
+//! namespace b claims x.test, and then a claims *.test: the wildcard reserves nothing
+//! b deletes x.test: the wildcard now reserves the domain, which affects all Ingresses in it
+//! ```
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use caravel_api::ObjectName;
 
 use super::Table;
-use super::index::{Claimant, Key, Scope, Slot, segment_of};
+use super::index::{Claimant, Key, Scope, Slot, first_segment_list};
 use crate::problem::Problem;
 use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Rules, wildcard_of};
 
 impl Table {
     /// Returns a problem for each part of an Ingress that has no effect, up to `MAX_PROBLEMS`. No
     /// message reveals the name of another namespace.
-    pub fn problems(&self, ingress: &ObjectName) -> Vec<Problem> {
-        let Some(rules) = self.get(ingress) else {
+    pub fn problems(&self, name: &ObjectName) -> Vec<Problem> {
+        let Some(ingress) = self.get(name) else {
             return Vec::new();
         };
         let mut namespaces_by_host = HashMap::new();
-        let conflicts = rules.items.iter().filter_map(|item| {
+        let conflicts = ingress.items.iter().filter_map(|item| {
             let served = namespaces_by_host
                 .entry(&item.host)
                 .or_insert_with(|| self.namespaces_served_on(&item.host));
-            self.conflict(rules, item, served)
+            self.conflict(ingress, item, served)
         });
         // The first two calls report problems of whole hosts: another Ingress blocks all requests,
         // or a `server-snippet` or `ssl-passthrough` cannot be applied.
-        self.closed_hosts(rules)
-            .chain(self.host_problems(rules))
-            .chain(rules.problems.iter().cloned())
+        self.closed_hosts(ingress)
+            .chain(self.host_problems(ingress))
+            .chain(ingress.problems.iter().cloned())
             .chain(conflicts)
             .take(MAX_PROBLEMS)
             .collect()
@@ -40,16 +52,16 @@ impl Table {
 
     /// The namespace that owns `host`, followed by those with which it shares the host.
     fn namespaces_served_on(&self, host: &str) -> Vec<&str> {
-        match self.owner(host) {
-            Some(owner) => self.served_namespaces(owner),
+        match self.winner_of_host(host) {
+            Some(winner) => self.served_namespaces(winner),
             None => Vec::new(),
         }
     }
 
     /// Returns the problem of `item` if it loses to another item. `served` lists the namespaces
     /// whose rules are served on the item's host.
-    fn conflict(&self, rules: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
-        let namespace = rules.name.namespace.as_str();
+    fn conflict(&self, ingress: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
+        let namespace = ingress.name.namespace.as_str();
         let host = &*item.host;
         let may_use_host = host == ANY || served.contains(&namespace);
         if !may_use_host {
@@ -65,83 +77,84 @@ impl Table {
             });
         }
         if matches!(item.kind, Kind::Canary(_)) {
-            return self.canary_problem(rules, item);
+            return self.canary_problem(ingress, item);
         }
-        self.path_conflict(rules, item, served)
+        self.path_conflict(ingress, item, served)
     }
 
     /// Returns the problem of `item` if it is a path that another rule competes for.
-    fn path_conflict(&self, rules: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
-        let namespace = rules.name.namespace.as_str();
+    fn path_conflict(&self, ingress: &Rules, item: &Item, served: &[&str]) -> Option<Problem> {
+        let namespace = ingress.name.namespace.as_str();
         let host = &*item.host;
-        let path = item.path()?;
-        let winner = if host == ANY {
+        let path = item.literal_path()?;
+        let earliest = if host == ANY {
             // A path without a host can also lose to another namespace's earlier prefix of it.
-            self.winner(item.slot(namespace), &self.prefixes(path))
+            self.winner_of_slot(item.slot(namespace), &self.winners_of_prefixes(path))
         } else {
             // The first of the host's namespaces that has the path wins.
             served
                 .iter()
                 .find_map(|other| self.index.first(item.slot(other)))
         };
-        let why = match winner {
-            Some(winner) => describe_conflict(winner, rules, item)?,
+        let why = match earliest {
+            Some(earliest) => describe_conflict(earliest, ingress, item)?,
             None => "is not served: another namespace had a prefix of it first",
         };
         Some(Problem {
             reason: Problem::PATH_CONFLICT,
-            message: format!("path {host}{} {why}", item.kind.text()),
+            message: format!("path {host}{} {why}", item.kind.path_text()),
         })
     }
 
-    /// The Ingresses whose problems may have changed because `rules` were added to this table or
+    /// The Ingresses whose problems may have changed because `ingress` was added to this table or
     /// removed from it.
-    pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
-        let namespace = &rules.name.namespace;
+    pub fn affected(&self, ingress: &Rules) -> BTreeSet<ObjectName> {
+        let namespace = &ingress.name.namespace;
         // An access restriction (guard) can affect the other Ingresses on its host. It can turn off
         // their TLS passthrough, or make all their requests get 403 (`closes_hosts`).
-        let may_end_passthrough = self.passthrough_ingress_count > 0 && rules.has_guards();
-        let affects_whole_hosts = rules.options.closes_hosts || may_end_passthrough;
+        let may_end_passthrough = self.passthrough_ingress_count > 0 && ingress.has_guards();
+        let affects_whole_hosts = ingress.options.closes_hosts || may_end_passthrough;
         // Every Ingress in these slots is affected.
         let mut slots: HashSet<Key> = HashSet::new();
         // For each path, the earliest rule of another Ingress, which may win or lose the path.
         let mut next_in_line = Vec::new();
-        for item in &rules.items {
+        for item in &ingress.items {
             if item.kind == Kind::Host {
                 slots.extend(self.slot_affected_by_host(namespace, item));
-            } else if let Some(path) = item.path() {
+            } else if let Some(path) = item.literal_path() {
                 if *item.host == *ANY {
                     slots.insert(self.slot_affected_by_hostless_path(namespace, item, path));
                 }
                 let mut rivals = self.index.all(item.slot(namespace));
-                next_in_line.extend(rivals.find(|rival| rival.rules.name != rules.name));
+                next_in_line.extend(rivals.find(|rival| rival.ingress.name != ingress.name));
             }
             let scope = Scope::in_namespace(namespace, &item.host);
             if affects_whole_hosts {
-                // This slot lists all of the namespace's Ingresses that have routes on the host.
-                slots.insert(Slot::Routed(scope).into());
+                slots.insert(Slot::WithRoutes(scope).into());
             }
             // A canary takes a part of the traffic of an equal rule in another Ingress. It works
             // only while that rule exists, and only if it is that rule's oldest canary.
             if self.canary_ingress_count > 0
-                && let Some(rule) = item.kind.rule()
+                && let Some(rule) = item.kind.path_and_type()
             {
                 slots.insert(Slot::Canary(scope, rule).into());
             }
         }
         let in_slots = slots.into_iter().flat_map(|slot| self.index.all(slot));
         let claimants = in_slots.chain(next_in_line);
-        let names = BTreeSet::from_iter(claimants.map(|claimant| &*claimant.rules.name));
+        let names = BTreeSet::from_iter(claimants.map(|claimant| &*claimant.ingress.name));
         names.into_iter().cloned().collect()
     }
 
     /// Returns the slot of the Ingresses that may win or lose a host because `item`, a host, is
     /// added or removed. Returns `None` if no other namespace competes for the host.
     fn slot_affected_by_host(&self, namespace: &str, item: &Item) -> Option<Key> {
+        // This is `*.test` both for `a.test` and for `*.test` itself. A host without a dot has no
+        // wildcard, and gets the empty name, whose slots have no claimants.
         let wildcard = wildcard_of(&item.host).unwrap_or_default();
         let wildcard_slot = Key::from(Slot::host(&wildcard));
         // This slot lists the Ingresses with the wildcard, or with a host that it matches.
-        let domain = Slot::Domain(&wildcard);
+        let domain = Slot::WithHostInDomain(&wildcard);
         if self.may_change_reservation(namespace, item, wildcard_slot, domain) {
             return Some(domain.into());
         }
@@ -158,56 +171,48 @@ impl Table {
     /// a host, is added or removed.
     fn slot_affected_by_hostless_path(&self, namespace: &str, item: &Item, path: &str) -> Key {
         // The prefix `/` is stored without its slash.
-        let root_slot = Scope::HOSTLESS.prefix("");
-        if self.may_change_reservation(namespace, item, root_slot, Slot::Hostless) {
-            return Slot::Hostless.into();
+        let root_slot = Scope::HOSTLESS.prefix_key("");
+        if self.may_change_reservation(namespace, item, root_slot, Slot::WithHostlessPaths) {
+            return Slot::WithHostlessPaths.into();
         }
-        // This slot lists the Ingresses whose paths without a host have the same first segment.
-        segment_of(path).into()
+        // Only paths with the same first segment can compete, such as `/a` and `/a/b`.
+        first_segment_list(path).into()
     }
 
-    /// Whether adding or removing `item` may change what a catch-all reserves. A catch-all is a
-    /// wildcard host, or the prefix `/` without a host. `matched` lists the Ingresses under it.
-    ///
-    /// A catch-all reserves all that it matches, but only if its namespace was the first in
-    /// `matched`. So only two items matter: the catch-all itself, and the earliest item in
-    /// `matched`.
-    ///
-    /// ```text
-    /// namespace b claims x.test, and then a claims *.test: the wildcard reserves nothing
-    /// b deletes x.test: the wildcard now reserves the domain, so all its Ingresses are checked
-    /// ```
+    /// Whether adding or removing `item` may change what a cover reserves. `covered` lists the
+    /// Ingresses with a host or path that the cover matches. Only two items matter: the cover
+    /// itself, and the earliest one in `covered`.
     fn may_change_reservation(
         &self,
         namespace: &str,
         item: &Item,
-        catch_all: Key,
-        matched: Slot<'_>,
+        cover_slot: Key,
+        covered: Slot<'_>,
     ) -> bool {
-        let is_catch_all = item.slot(namespace) == catch_all;
-        if is_catch_all {
+        let is_cover = item.slot(namespace) == cover_slot;
+        if is_cover {
             return true;
         }
         // A lower rank means an earlier claim.
-        let earliest = self.index.first(matched);
+        let earliest = self.index.first(covered);
         let is_earliest = earliest.is_none_or(|earliest| item.rank <= earliest.rank);
-        is_earliest && self.index.first(catch_all).is_some()
+        is_earliest && self.index.first(cover_slot).is_some()
     }
 }
 
-/// Describes the conflict between `item` and the winner of its slot, or returns `None` if there is
-/// no conflict.
-fn describe_conflict(winner: Claimant<'_>, rules: &Rules, item: &Item) -> Option<&'static str> {
-    if std::ptr::eq(winner.item, item) {
+/// Describes the conflict between `item` of `ingress` and the `earliest` rule for its path, or
+/// returns `None` if there is no conflict.
+fn describe_conflict(earliest: Claimant<'_>, ingress: &Rules, item: &Item) -> Option<&'static str> {
+    if std::ptr::eq(earliest.item, item) {
         return None;
     }
-    if winner.namespace() == rules.name.namespace.as_str() {
-        if both_get_requests(winner, rules, item) {
+    if earliest.namespace() == ingress.name.namespace.as_str() {
+        if both_get_requests(earliest, ingress, item) {
             return None;
         }
         // Within a namespace, a rule that restricts access (is guarded) takes the path from an
         // older rule that does not.
-        if rules.options.is_guarded() && !winner.rules.options.is_guarded() {
+        if ingress.options.is_guarded() && !earliest.ingress.options.is_guarded() {
             return Some(
                 "is also in an older Ingress without access rules, which no longer serves it",
             );
@@ -217,20 +222,25 @@ fn describe_conflict(winner: Claimant<'_>, rules: &Rules, item: &Item) -> Option
 }
 
 /// Whether two rules in one slot both get requests, so that there is no conflict. This happens only
-/// with regular expressions: different ones can share a slot, such as `/v[0-9]` and `/v[0-9]/`.
-fn both_get_requests(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
-    if winner.item.kind.rule() != item.kind.rule() {
+/// with regular expressions, in two cases.
+fn both_get_requests(earliest: Claimant<'_>, ingress: &Rules, item: &Item) -> bool {
+    // Without a host, different expressions share a slot if they start with the same literal
+    // segments, as `/a/v[0-9]` and `/a/w.*` do.
+    if earliest.item.kind.path_and_type() != item.kind.path_and_type() {
         return true;
     }
-    // `/v[0-9]/` needs the slash, so it is narrower than `/v[0-9]`.
+    // `path_and_type` ignores a trailing slash, so `/v[0-9]` and `/v[0-9]/` get here. The second
+    // needs the slash, so it is the narrower one.
     let needs_slash = |kind: &Kind| {
-        matches!(kind, Kind::Pattern(..)) && kind.text() != "/" && kind.text().ends_with('/')
+        matches!(kind, Kind::Pattern(..))
+            && kind.path_text() != "/"
+            && kind.path_text().ends_with('/')
     };
-    let (narrow, wide) = match (needs_slash(&winner.item.kind), needs_slash(&item.kind)) {
-        (true, false) => (winner.rules, rules),
-        (false, true) => (rules, winner.rules),
+    let (narrow, wide) = match (needs_slash(&earliest.item.kind), needs_slash(&item.kind)) {
+        (true, false) => (earliest.ingress, ingress),
+        (false, true) => (ingress, earliest.ingress),
         _ => return false,
     };
-    // The narrow rule keeps its requests, unless only the wide rule restricts access.
+    // The narrow rule keeps its requests, unless the wide rule is guarded and it is not.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

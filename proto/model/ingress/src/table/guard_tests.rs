@@ -1,9 +1,14 @@
 //! Tests that an annotation that restricts access (a *guard*) protects at least the requests that
 //! it would protect in ingress-nginx. A rule without a guard is *open*.
 //!
-//! `ingress("n/2", &[GUARD], &[("a/x", "web")])` builds an Ingress in the namespace `n` with a
-//! source IP allowlist. It routes the path `/x` on the host `a` to the Service `web`. It is newer
-//! than `n/1`. `check` asserts each URL's result: a Service, `404`, or `Closed` for a 403.
+//! `ingress("n/2", &[GUARD], &[("a/x", "web")])` builds an Ingress from three arguments:
+//!
+//! - Its namespace and name. The name is a number, and `n/2` is newer than `n/1`.
+//! - Its annotations. `GUARD` is a source IP allowlist.
+//! - Its rules, each a URL and a Service. The URL `a/x` is the path `/x` on the host `a`, and `/x`
+//!   is that path in a rule without a host.
+//!
+//! `check` asserts each URL's result: a Service, `404`, or `Closed` for a 403.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -75,17 +80,19 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
 }
 
 #[test]
-fn only_a_guarded_rule_matches_extra_paths_and_only_those_of_its_namespace() {
-    // `/shop` starts with `/s`, but that guarded rule is in another namespace. `/about` starts with
-    // `/a`, but that rule is open. `app-root` makes `n/3` match `b/`, but not `b/x`.
+fn the_looser_matching_of_ingress_nginx_applies_only_to_guarded_rules_within_a_namespace() {
     let table = Table::build(&[
         ingress("m/1", &[GUARD], &[("/s", "theirs")]),
         ingress("n/2", &[], &[("/", "open"), ("/a", "plain")]),
         ingress("n/3", &[GUARD, REGEX, "app-root=/p"], &[("b/p", "p")]),
         ingress("n/4", &[], &[("b/", "open")]),
     ]);
-    #[rustfmt::skip] // a table
-    check(&table, &[("a/shop", "open"), ("a/about", "open"), ("a/s", "theirs"), ("b/x", "open")]);
+    // `/shop` starts with the guarded `/s`, but that rule is in another namespace than `/`.
+    check(&table, &[("a/shop", "open"), ("a/s", "theirs")]);
+    // `/about` starts with `/a`, but that rule is open.
+    check(&table, &[("a/about", "open")]);
+    // `app-root` gives the guarded `n/3` the exact path `/`, which must not match as a prefix.
+    check(&table, &[("b/x", "open")]);
 }
 
 #[test]
@@ -142,70 +149,98 @@ fn a_guard_applies_however_the_path_is_percent_encoded() {
     }
 }
 
+/// An Ingress with a rule that would match [`admin_url`], but is not served.
+struct Unserved {
+    ingress: Ingress,
+    /// Whether the Ingress still claims the host `a.t`.
+    claims_host: bool,
+}
+
+/// The URL `a.t/adminnn...`, whose path is longer than that of a rule may be.
+fn admin_url() -> String {
+    format!("a.t/admin{}", "n".repeat(2000))
+}
+
+/// Builds the Ingress `name` in five variants, whose rule is not served for different reasons.
+fn unserved_variants(name: &str, guard: &str) -> [Unserved; 5] {
+    let with_second_rule =
+        |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
+    let over_budget = |mut ingress: Ingress, served_rule_count: usize| {
+        crate::tenancy::served::record(&mut ingress, Some(served_rule_count));
+        Unserved {
+            ingress,
+            claims_host: false,
+        }
+    };
+    let invalid = |ingress: Ingress| Unserved {
+        ingress,
+        claims_host: true,
+    };
+
+    let mut without_service = with_second_rule("a.t/admin");
+    let spec = without_service.spec.as_mut().unwrap();
+    let second_rule = &mut spec.rules.as_mut().unwrap()[1];
+    second_rule.http.as_mut().unwrap().paths[0].backend.service = None;
+
+    let urls = Vec::from_iter(('a'..='z').map(|host| format!("{host}.t/admin")));
+    let many_rules = Vec::from_iter(urls.iter().map(|url| (url.as_str(), "admin")));
+
+    let all_over_budget = over_budget(with_second_rule("a.t/admin"), 0);
+    let regex_over_budget = over_budget(with_second_rule("a.t/adm.*"), 1);
+    let many_hosts_over_budget = over_budget(ingress(name, &[guard], &many_rules), 0);
+    let path_too_long = invalid(with_second_rule(&admin_url()));
+    let backend_missing = invalid(without_service);
+    [
+        all_over_budget,
+        regex_over_budget,
+        many_hosts_over_budget,
+        path_too_long,
+        backend_missing,
+    ]
+}
+
+/// The rules that match every request for `a.t`: by its host, by a wildcard, and without a host.
+const OPEN_URLS: [&str; 3] = ["a.t/", "*.t/", "/"];
+
+/// Builds a table of `unserved` and the Ingress `n/1`, which has an open rule for `open_url`.
+fn table_with_open_rule(open_url: &str, unserved: &Unserved) -> Table {
+    // Unserved rules are not charged to the budget, so even 26 of them must compile to few items.
+    assert!(Rules::of(&unserved.ingress).unwrap().items.len() <= 8);
+    let open = ingress("n/1", &[], &[(open_url, "open"), ("c.u/", "other")]);
+    Table::build([&open, &unserved.ingress])
+}
+
 #[test]
 fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
-    // This URL is the request in every case. It is also too long to be the path of a rule.
-    let too_long = format!("a.t/admin{}", "n".repeat(2000));
-    // `n/1` has an open rule that also matches the request. Columns: the Ingress whose rule is not
-    // served, its guard, and the result. Only a guard in the same namespace refuses the request.
-    for (name, guard, expected) in [
-        ("n/2", GUARD, "Closed"),
-        ("n/2", "", "open"),
-        ("m/2", GUARD, "open"),
-    ] {
-        // Builds the Ingress with an unrelated first rule, and a second rule for `url`.
-        let with_rule = |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
-        // Marks the Ingress as over its namespace's budget of rules, so that only `limit` of its
-        // rules are served.
-        let over_budget = |mut ingress, limit| {
-            crate::tenancy::served::record(&mut ingress, Some(limit));
-            ingress
-        };
-        let mut without_service = with_rule("a.t/admin");
-        let rules = without_service
-            .spec
-            .as_mut()
-            .unwrap()
-            .rules
-            .as_mut()
-            .unwrap();
-        rules[1].http.as_mut().unwrap().paths[0].backend.service = None;
-        let urls = Vec::from_iter(('a'..='z').map(|host| format!("{host}.t/admin")));
-        let many_hosts = ingress(
-            name,
-            &[guard],
-            &Vec::from_iter(urls.iter().map(|url| (&**url, "admin"))),
-        );
-        // Columns: an Ingress whose rule for a.t/admin is not served, and whether that Ingress
-        // still owns the host.
-        for (unserved, claims_host) in [
-            (over_budget(with_rule("a.t/admin"), 0), false),
-            (over_budget(with_rule("a.t/adm.*"), 1), false),
-            (over_budget(many_hosts, 0), false),
-            (with_rule(&too_long), true),
-            (without_service, true),
-        ] {
-            // Unserved rules are not charged to the budget, so even the 26 rules of `many_hosts`
-            // must compile to few items.
-            assert!(Rules::of(&unserved).unwrap().items.len() <= 8);
-            for open_url in ["a.t/", "*.t/", "/"] {
-                let table = Table::build([
-                    &ingress("n/1", &[], &[(open_url, "open"), ("c.u/", "other")]),
-                    &unserved,
-                ]);
-                // If the namespace `m` owns a.t, its requests get 404 instead of reaching `n`. Only
-                // a rule for exactly a.t keeps the host for `n`: a wildcard would need the API
-                // server's record of who claimed it first, which these Ingresses lack.
-                let is_owned_by_m = claims_host && name == "m/2" && open_url != "a.t/";
-                check(
-                    &table,
-                    &[
-                        (&too_long, if is_owned_by_m { "404" } else { expected }),
-                        ("a.t/shop", if is_owned_by_m { "404" } else { "open" }),
-                        ("c.u/admin", "other"),
-                    ],
-                );
+    let request = admin_url();
+    for (guard, expected) in [(GUARD, "Closed"), ("", "open")] {
+        for unserved in unserved_variants("n/2", guard) {
+            for open_url in OPEN_URLS {
+                let table = table_with_open_rule(open_url, &unserved);
+                check(&table, &[(request.as_str(), expected)]);
+                // Other paths and other hosts are not affected.
+                check(&table, &[("a.t/shop", "open"), ("c.u/admin", "other")]);
             }
+        }
+    }
+}
+
+#[test]
+fn a_guarded_rule_that_is_not_served_closes_no_rule_of_another_namespace() {
+    let request = admin_url();
+    for unserved in unserved_variants("m/2", GUARD) {
+        for open_url in OPEN_URLS {
+            let table = table_with_open_rule(open_url, &unserved);
+            // If the namespace `m` owns a.t, its requests get 404 instead of reaching `n`. Only a
+            // rule for exactly a.t keeps the host for `n`: a wildcard would need the API server's
+            // record of who claimed it first, which these Ingresses lack.
+            let is_owned_by_m = unserved.claims_host && open_url != "a.t/";
+            let expected = if is_owned_by_m { "404" } else { "open" };
+            check(
+                &table,
+                &[(request.as_str(), expected), ("a.t/shop", expected)],
+            );
+            check(&table, &[("c.u/admin", "other")]);
         }
     }
 }
@@ -214,9 +249,13 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
 fn a_guarded_rule_does_not_lose_its_path_to_an_open_one() {
     for path_type in ["Exact", "Prefix"] {
         // The newer rule is guarded. Columns: the older rule's guard, and the rule that wins.
-        for (older, expected) in [("", "newer"), ("denylist-source-range=192.0.2.1", "older")] {
+        for (older_guard, expected) in [("", "newer"), ("denylist-source-range=192.0.2.1", "older")]
+        {
             let table = Table::build(&[
-                with_path_type(path_type, ingress("n/1", &[older], &[("a/p", "older")])),
+                with_path_type(
+                    path_type,
+                    ingress("n/1", &[older_guard], &[("a/p", "older")]),
+                ),
                 with_path_type(path_type, ingress("n/2", &[GUARD], &[("a/p", "newer")])),
             ]);
             check(&table, &[("a/p", expected)]);

@@ -1,8 +1,14 @@
 //! Applies the ingress-nginx annotations that affect a whole host: aliases (`server-alias` and
 //! `from-to-www-redirect`), `server-snippet` and `ssl-passthrough`. One Ingress sets them for all
-//! rules of its namespace on that host.
+//! rules of its namespace on that host. For example, `server-alias: b.test` on an Ingress for
+//! `a.test` makes `b.test` an *alias*, which is routed by the rules of its *target*, `a.test`.
 //!
-//! The namespace that first named a host in an Ingress owns it, and may share it with others.
+//! The table's index is searched by [`Slot`], which says what to find in a [`Scope`], a host within
+//! one namespace. Each result is a [`Claimant`]: a compiled `ingress` with one of its hosts or
+//! paths (`item`). The earliest claimant of a host is normally its *winner*. The winner's namespace
+//! owns the host, and may share it with others.
+//!
+//! A *guard* is an annotation that restricts access.
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -18,21 +24,19 @@ use crate::rules::{Kind, Rules};
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// Returns the Ingress that declares `owner`'s host to be an alias. A [`Claimant`] is an
-    /// Ingress (`rules`) with one of its hosts or paths (`item`). Only the owner's namespace is
-    /// searched. As in ingress-nginx, a host with rules of its own is not an alias.
-    pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
-        let scope = Scope::in_namespace(owner.namespace(), &owner.item.host);
+    /// Returns the alias, if an Ingress in the namespace of `host_winner` declares that host to be
+    /// one. As in ingress-nginx, a host with rules of its own is not an alias.
+    pub(super) fn find_alias(&self, host_winner: Claimant<'_>) -> Option<Claimant<'_>> {
+        let scope = Scope::in_namespace(host_winner.namespace(), &host_winner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
         (!self.has_own_rules(scope)).then_some(alias)
     }
 
-    /// Whether the host has any rule other than a *solver*, which cert-manager adds for an ACME
-    /// challenge.
+    /// Whether the host has any rule besides those that cert-manager adds to solve ACME challenges.
     pub(super) fn has_own_rules(&self, scope: Scope<'_>) -> bool {
         self.index
-            .all(Slot::Routed(scope))
-            .any(|claimant| !claimant.item.is_solver())
+            .all(Slot::WithRoutes(scope))
+            .any(|claimant| !claimant.item.is_acme_solver())
     }
 
     /// Routes a request for an alias by the rules of its target host. An alias of an alias is not
@@ -42,26 +46,26 @@ impl Table {
     /// shares that host apply too. Otherwise only the rules of the alias's namespace apply.
     pub(super) fn follow_alias<'a>(
         &'a self,
-        claimant: Claimant<'a>,
+        alias_claimant: Claimant<'a>,
         path: &str,
     ) -> Option<Route<'a>> {
-        let host = match &claimant.item.kind {
+        let target_host = match &alias_claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
             // An alias from `from-to-www-redirect` is itself the route, which redirects.
-            _ => return claimant.route(self),
+            _ => return alias_claimant.route(self),
         };
-        let namespace = claimant.namespace();
-        let owner = self
-            .owner(host)
-            .filter(|owner| owner.namespace() == namespace);
+        let namespace = alias_claimant.namespace();
+        let target_winner = self
+            .winner_of_host(target_host)
+            .filter(|winner| winner.namespace() == namespace);
         let namespaces =
-            owner.map_or_else(|| vec![namespace], |owner| self.served_namespaces(owner));
+            target_winner.map_or_else(|| vec![namespace], |winner| self.served_namespaces(winner));
         let route = self
-            .match_path(&namespaces, host, path)
-            .or_else(|| self.default_of(&namespaces, host))?;
+            .match_path(&namespaces, target_host, path)
+            .or_else(|| self.default_route(&namespaces, target_host))?;
         Some(Route {
             // The settings of the target host apply to the request.
-            ingress_host: host,
+            matched_host: target_host,
             ..route
         })
     }
@@ -77,19 +81,21 @@ impl Table {
         // are refused, because skipping a snippet could lift an access restriction.
         let distinct = self
             .index
-            .distinct_claimants(Slot::Snippets(Scope::in_namespace(namespace, host)));
+            .distinct_claimants(Slot::WithServerSnippet(Scope::in_namespace(
+                namespace, host,
+            )));
         let mut all = Vec::from_iter(
             distinct
                 .take(MAX_SNIPPETS + 1)
-                .map(|claimant| claimant.rules),
+                .map(|claimant| claimant.ingress),
         );
         if all.len() > MAX_SNIPPETS {
             return Err(Refusal::Closed);
         }
-        all.sort_by_key(|&rules| (rules.created, &rules.name));
+        all.sort_by_key(|&ingress| (ingress.created, &ingress.name));
         Ok(all
             .into_iter()
-            .filter_map(|rules| rules.options.server_snippet())
+            .filter_map(|ingress| ingress.options.server_snippet())
             .collect())
     }
 
@@ -98,8 +104,7 @@ impl Table {
     /// addresses.
     ///
     /// The proxy cannot see the requests in such a connection, so it can enforce only those address
-    /// lists. If the host has any other *guard* (an annotation that restricts access), this returns
-    /// `None` and the proxy terminates TLS.
+    /// lists. If the host has any other guard, this returns `None` and the proxy terminates TLS.
     pub fn passthrough(&self, host: &str) -> Option<Route<'_>> {
         if self.passthrough_ingress_count == 0 {
             return None;
@@ -125,31 +130,32 @@ impl Table {
             .then_some(route)
     }
 
-    /// Whether `host` has access restrictions besides those of `route`. They can come from another
-    /// Ingress, from a server snippet, or from a rule that is left out as invalid or too large.
+    /// Whether `host` has guards besides those of `route`. They can come from another Ingress, from
+    /// a server snippet, or from a rule that is left out of the table as invalid or too large.
     fn has_other_guard(&self, route: &Route<'_>, host: &str) -> bool {
         let options = &route.backend.options;
         let namespace = route.backend.ingress.namespace.as_str();
         // cert-manager gives its ACME solvers an address list that allows everybody. That list
         // restricts nothing, so it does not count as a guard.
-        let guards_only_solvers = |rules: &Rules| {
-            rules
+        let guards_only_solvers = |ingress: &Rules| {
+            ingress
                 .guarded
                 .iter()
-                .all(|path| rules.items[path.item].is_solver())
+                .all(|path| ingress.items[path.item].is_acme_solver())
         };
         let mut guarded = self
             .index
-            .all(Slot::Guarded(Scope::in_namespace(namespace, host)));
+            .all(Slot::WithGuardedPaths(Scope::in_namespace(namespace, host)));
         let has_different_guards = guarded.any(|other| {
-            !other.rules.options.has_guards_of(options) && !guards_only_solvers(other.rules)
+            !other.ingress.options.has_same_guards(options) && !guards_only_solvers(other.ingress)
         });
+        let any_path = None;
         has_different_guards
-            || self.has_restrictive_snippet(namespace, host)
-            || self.is_left_out(route, host, None)
+            || self.has_guarding_server_snippet(namespace, host)
+            || self.bypasses_left_out_guard(route, host, any_path)
     }
 
-    fn has_restrictive_snippet(&self, namespace: &str, host: &str) -> bool {
+    fn has_guarding_server_snippet(&self, namespace: &str, host: &str) -> bool {
         match self.server_snippets(namespace, host) {
             Ok(snippets) => snippets.iter().any(|snippet| snippet.restricts),
             // There are too many snippets, so every request is refused.
@@ -159,15 +165,15 @@ impl Table {
 
     /// Reports the hosts on which the `server-snippet` or `ssl-passthrough` of this Ingress cannot
     /// be applied.
-    pub(super) fn host_problems<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
-        let hosts = rules.items.iter().filter(|item| item.kind == Kind::Host);
+    pub(super) fn host_problems<'a>(&'a self, ingress: &'a Rules) -> impl Iterator<Item = Problem> {
+        let hosts = ingress.items.iter().filter(|item| item.kind == Kind::Host);
         hosts.filter_map(|item| {
             let host = &item.host;
-            let namespace = &rules.name.namespace;
+            let namespace = &ingress.name.namespace;
             let is_alias = || self.index.first(Slot::Alias(Scope::in_namespace(namespace, host))).is_some();
-            let (reason, message) = if rules.options.server_snippet().is_some() && self.server_snippets(namespace, host).is_err() {
+            let (reason, message) = if ingress.options.server_snippet().is_some() && self.server_snippets(namespace, host).is_err() {
                 ("IngressClosed", format!("host {host} has more than {MAX_SNIPPETS} different server snippets: every request there gets 403"))
-            } else if rules.options.ssl_passthrough() && !is_alias() && self.passthrough(host).is_none() {
+            } else if ingress.options.ssl_passthrough() && !is_alias() && self.passthrough(host).is_none() {
                 (Problem::PASSTHROUGH_CONFLICT, format!("{NGINX}ssl-passthrough has no effect on host {host}: it needs the path /, and no access rule or rate limit there but its own address lists"))
             } else {
                 return None;

@@ -270,7 +270,7 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
             if let Some(fast) = after.fast_lookup(host, path) {
                 let full = after.full_lookup(host, path).unwrap();
                 assert!(
-                    std::ptr::eq(fast.item, full.item) && fast.ingress_host == full.ingress_host,
+                    std::ptr::eq(fast.item, full.item) && fast.matched_host == full.matched_host,
                     "{url} after {line}"
                 );
                 fast_lookups += 1;

@@ -9,6 +9,13 @@
 //! namespace a has /shop, and namespace b has /(.*){1,9}, whose literal prefix is /
 //! a request for /shop/cart goes to a
 //! ```
+//!
+//! Each namespace has a CPU budget for a request. An expression that exceeds it counts as a match,
+//! and its route refuses the request.
+//!
+//! The Ingresses come from lists in the table's index, such as `Slot::WithRoutes`. A list is for
+//! one [`Scope`], a host within a namespace. Each [`Claimant`] on it has a compiled `ingress`,
+//! whose `items` include its rules.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{CpuBudget, CpuBudgets, is_literal};
@@ -25,67 +32,13 @@ impl Table {
         self.pattern_ingress_count > 0
             && self
                 .index
-                .first(Slot::Patterns(Scope::in_namespace(namespace, host)))
+                .first(Slot::WithPatterns(Scope::in_namespace(namespace, host)))
                 .is_some()
     }
 
-    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own CPU
-    /// budget for regular expressions. If two matches are equally specific, the one from the first
-    /// namespace wins.
-    pub(super) fn search_host(
-        &self,
-        namespaces: &[&str],
-        host: &str,
-        path: &str,
-    ) -> Option<Route<'_>> {
-        let mut budgets = CpuBudgets::default();
-        let found = Vec::from_iter(namespaces.iter().filter_map(|namespace| {
-            budgets.charge(*namespace, |cpu_budget| {
-                self.search(namespace, host, path, cpu_budget)
-            })
-        }));
-        let decoded_path = decoded(path);
-        // `route.path()` is the literal prefix. It may fail to match, because `found` also has the
-        // expressions that ran out of CPU budget. Their routes refuse the request, so they must not
-        // beat a route whose prefix matches.
-        let specificity = |route: &Route<'_>| {
-            let prefix_matches = starts_with(&decoded_path, route.path());
-            let is_exact = matches!(route.item.kind, Kind::Exact(..));
-            (prefix_matches, is_exact, route.path().len())
-        };
-        // The order is reversed, because `max_by_key` returns the last of equal elements.
-        found.into_iter().rev().max_by_key(specificity)
-    }
-
-    /// Searches the rules that name no host, which are indexed under the host `ANY`. `candidates`
-    /// are the rules whose literal prefix matches the path, the most specific first. Their
-    /// namespaces are searched in that order.
-    pub(super) fn search_hostless<'a>(
-        &'a self,
-        candidates: impl Iterator<Item = Claimant<'a>>,
-        path: &str,
-    ) -> Option<Route<'a>> {
-        let mut searched = Vec::new();
-        for candidate in candidates {
-            let namespace = candidate.namespace();
-            // If the namespace has no expressions, the literal prefix is the candidate's whole
-            // path, so the candidate matches. Otherwise search all of the namespace's rules, once.
-            if !self.has_patterns(namespace, ANY) {
-                return candidate.route(self);
-            }
-            if !searched.contains(&namespace) {
-                searched.push(namespace);
-                if let Some(route) = self.search(namespace, ANY, path, &mut CpuBudget::default()) {
-                    return Some(route);
-                }
-            }
-        }
-        None
-    }
-
     /// Tries every rule of one namespace on a host, and returns the matching rule with the highest
-    /// [`precedence`]. `search_host` and `search_hostless` both call it for each namespace.
-    fn search(
+    /// [`precedence`].
+    fn search_namespace(
         &self,
         namespace: &str,
         host: &str,
@@ -94,10 +47,9 @@ impl Table {
     ) -> Option<Route<'_>> {
         let path = decoded(raw_path);
         let mut best: Option<Route<'_>> = None;
-        // The index has the namespace's Ingresses that have any path on the host.
-        let slot = Slot::Routed(Scope::in_namespace(namespace, host));
-        for ingress in self.index.all(slot) {
-            let items = ingress.rules.items.iter();
+        let slot = Slot::WithRoutes(Scope::in_namespace(namespace, host));
+        for claimant in self.index.all(slot) {
+            let items = claimant.ingress.items.iter();
             for item in items.filter(|item| *item.host == *host) {
                 // Spend no CPU time on a rule that cannot win.
                 if best.is_some_and(|best| precedence(item) <= precedence(best.item)) {
@@ -118,15 +70,72 @@ impl Table {
                 let refusal = match matches {
                     Ok(false) => continue,
                     Ok(true) => None,
-                    // If an expression runs out of CPU budget, the rule counts as matched, and its
-                    // route refuses the request.
+                    // The expression could not be evaluated, so it counts as a match that refuses.
                     Err(refusal) => Some(refusal),
                 };
-                best =
-                    Route::new(self, ingress.rules, item).map(|route| Route { refusal, ..route });
+                best = Route::new(self, claimant.ingress, item)
+                    .map(|route| Route { refusal, ..route });
             }
         }
         best
+    }
+
+    /// Searches each of `namespaces` on a host, and returns the match with the longest literal
+    /// prefix. An exact path beats a prefix, and the first namespace wins a tie.
+    pub(super) fn search_host(
+        &self,
+        namespaces: &[&str],
+        host: &str,
+        path: &str,
+    ) -> Option<Route<'_>> {
+        let mut budgets = CpuBudgets::default();
+        let best_of_each_namespace = Vec::from_iter(namespaces.iter().filter_map(|namespace| {
+            budgets.with_budget_of(*namespace, |cpu_budget| {
+                self.search_namespace(namespace, host, path, cpu_budget)
+            })
+        }));
+        let decoded_path = decoded(path);
+        // `route.path()` is the literal prefix. It can fail to match only if the expression was not
+        // evaluated, as when it exceeds the budget. Such a route refuses the request, so it must
+        // not beat a real match.
+        let specificity = |route: &Route<'_>| {
+            let prefix_matches = starts_with(&decoded_path, route.path());
+            let is_exact = matches!(route.item.kind, Kind::Exact(..));
+            (prefix_matches, is_exact, route.path().len())
+        };
+        // The order is reversed, because `max_by_key` returns the last of equal elements.
+        best_of_each_namespace
+            .into_iter()
+            .rev()
+            .max_by_key(specificity)
+    }
+
+    /// Searches the rules that name no host, which are indexed under the host `ANY`. `candidates`
+    /// are the rules whose literal prefix matches the path, the most specific first. Their
+    /// namespaces are searched in that order.
+    pub(super) fn search_hostless<'a>(
+        &'a self,
+        candidates: impl Iterator<Item = Claimant<'a>>,
+        path: &str,
+    ) -> Option<Route<'a>> {
+        let mut searched = Vec::new();
+        for candidate in candidates {
+            let namespace = candidate.namespace();
+            // If the namespace has no expressions, the literal prefix is the candidate's whole
+            // path, so the candidate matches. Otherwise search all of the namespace's rules, once.
+            if !self.has_patterns(namespace, ANY) {
+                return candidate.route(self);
+            }
+            if !searched.contains(&namespace) {
+                searched.push(namespace);
+                if let Some(route) =
+                    self.search_namespace(namespace, ANY, path, &mut CpuBudget::default())
+                {
+                    return Some(route);
+                }
+            }
+        }
+        None
     }
 }
 

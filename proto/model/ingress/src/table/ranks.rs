@@ -13,13 +13,13 @@ impl Table {
     /// The rank and the namespace of the winning claim to a host. That claim is for the host
     /// itself, or else for a wildcard that covers the host.
     pub fn host_claim(&self, host: &str) -> Option<(Rank, &str)> {
-        let owner = self.host_owners(host).next()?;
-        Some((owner.rank, owner.namespace()))
+        let winner = self.winners_of_host_and_wildcard(host).next()?;
+        Some((winner.rank, winner.namespace()))
     }
 
     /// The rank and namespace of the earliest hostless path or default backend.
     pub(crate) fn hostless_claim(&self) -> Option<(Rank, &str)> {
-        let slots = [Slot::Hostless, Slot::Default(Scope::HOSTLESS)];
+        let slots = [Slot::WithHostlessPaths, Slot::Default(Scope::HOSTLESS)];
         let firsts = slots.into_iter().filter_map(|slot| self.index.first(slot));
         firsts.map(|first| (first.rank, first.namespace())).min()
     }
@@ -27,8 +27,9 @@ impl Table {
     /// Whether the host is claimed only through a wildcard, and that wildcard belongs to
     /// `namespace` or is shared with it.
     pub(crate) fn wildcard_admits(&self, host: &str, namespace: &str) -> bool {
-        let owner = self.host_owners(host).next();
-        owner.is_some_and(|owner| *owner.item.host != *host && self.is_open_to(&owner, namespace))
+        let winner = self.winners_of_host_and_wildcard(host).next();
+        winner
+            .is_some_and(|winner| *winner.item.host != *host && self.is_open_to(&winner, namespace))
     }
 }
 

@@ -12,29 +12,29 @@ pub struct Route<'a> {
     /// Why the request must be refused, if it must.
     pub refusal: Option<Refusal>,
     pub(super) table: &'a Table,
-    pub(super) rules: &'a Rules,
+    pub(super) ingress: &'a Rules,
     pub(super) item: &'a Item,
     /// The Ingress host that the request was matched to. This is the request's host, a wildcard
     /// that covers it, or the host that the request's host is an alias of. The matched rule itself
     /// (`item.host`) may have a less specific host, or none.
-    pub(super) ingress_host: &'a str,
+    pub(super) matched_host: &'a str,
     /// Whether an nginx `server-snippet` of one of [`Route::hosts`] applies to the request.
     pub(super) has_server_snippets: bool,
 }
 
 impl<'a> Route<'a> {
-    pub(super) fn new(table: &'a Table, rules: &'a Rules, item: &'a Item) -> Option<Self> {
-        let backend = rules
+    pub(super) fn new(table: &'a Table, ingress: &'a Rules, item: &'a Item) -> Option<Self> {
+        let backend = ingress
             .backends
             .get(item.kind.backend()?)
-            .or(rules.no_service.as_deref())?;
+            .or(ingress.no_service.as_deref())?;
         Some(Self {
             backend,
             refusal: None,
             table,
-            rules,
+            ingress,
             item,
-            ingress_host: &item.host,
+            matched_host: &item.host,
             has_server_snippets: false,
         })
     }
@@ -42,7 +42,7 @@ impl<'a> Route<'a> {
     /// The rule's normalized path, or for a regular expression the literal segments that it begins
     /// with. It is empty for the prefix `/` and for a default backend.
     pub fn path(&self) -> &'a str {
-        self.item.path().unwrap_or_default()
+        self.item.literal_path().unwrap_or_default()
     }
 
     /// Whether the matched rule names a host.
@@ -52,7 +52,7 @@ impl<'a> Route<'a> {
 
     /// The hosts whose settings apply to the request.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let own = Some(&*self.item.host).filter(|own| *own != self.ingress_host);
-        std::iter::once(self.ingress_host).chain(own)
+        let own = Some(&*self.item.host).filter(|own| *own != self.matched_host);
+        std::iter::once(self.matched_host).chain(own)
     }
 }

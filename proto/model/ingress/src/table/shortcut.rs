@@ -19,21 +19,26 @@ impl Table {
     pub(super) fn fast_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
         // A host that is an IP address matches only rules without a host.
         let name = Some(host).filter(|host| !is_address(host));
-        if name.is_some_and(|name| self.wildcard(name).is_some()) {
+        if name.is_some_and(|name| self.winner_of_wildcard(name).is_some()) {
             return None;
         }
         // Find the first Ingress with rules for the host, or else the first with rules that have no
         // host. `ANY` is the host of such rules.
         let (first, host) = match name.and_then(|name| self.index.first(Slot::host(name))) {
             Some(owner) => (owner, host),
-            None => (self.index.first(Slot::Hostless)?, ANY),
+            None => (self.index.first(Slot::WithHostlessPaths)?, ANY),
         };
         // Give up if that Ingress is large, or if another Ingress has rules for the host too.
-        if first.rules.items.len() > MAX_ITEMS || !self.index.is_last(first) {
+        if first.ingress.items.len() > MAX_ITEMS || !self.index.is_last(first) {
             return None;
         }
         let mut best = None;
-        for item in first.rules.items.iter().filter(|item| *item.host == *host) {
+        for item in first
+            .ingress
+            .items
+            .iter()
+            .filter(|item| *item.host == *host)
+        {
             let is_below = |prefix| {
                 path.strip_prefix(prefix)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -50,6 +55,6 @@ impl Table {
                 best = Some((order, item));
             }
         }
-        Route::new(self, first.rules, best?.1)
+        Route::new(self, first.ingress, best?.1)
     }
 }

@@ -259,7 +259,7 @@ impl Compiler {
         };
         let subject = match variable {
             "$uri" => Subject::Path,
-            "$request_uri" => Subject::Target,
+            "$request_uri" => Subject::RequestUri,
             _ => Subject::Other(self.template(variable)?),
         };
         Ok(Condition {

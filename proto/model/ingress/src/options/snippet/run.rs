@@ -4,7 +4,8 @@
 //! interpretation of the path gets its own [`Run`]. All text that is matched or copied is charged
 //! to the request's [`CpuBudget`].
 //!
-//! `server_snippet` runs a host's snippet, and `rule_snippet` that of an Ingress rule. They use:
+//! `run_server_snippet` runs a host's snippet, and `run_rule_snippet` that of an Ingress rule.
+//! They use:
 //!
 //! - `run_block` applies a block's `allow` and `deny` list, runs its *steps* (`return`, `rewrite`,
 //!   `set` and `if`), and adds its header edits. An `if` calls `run_block` again.
@@ -23,19 +24,11 @@ use crate::options::template::{CAPTURE_GROUPS, Template, Variables};
 
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;
-/// The argument that makes `select_location` consider prefixes of any length.
+/// The `min_prefix_length` that makes `select_location` consider every prefix.
 const ANY_LENGTH: usize = 0;
 
-/// The kind of text that a regular expression is matched against.
-#[derive(Clone, Copy)]
-enum Input {
-    /// A percent-decoded path. Its groups are encoded again before they are stored.
-    DecodedPath,
-    Verbatim,
-}
-
 /// The values of [`RULE_VARIABLES`], the built-in variables that describe the rule and the request.
-pub(crate) type Values = [String; RULE_VARIABLES.len()];
+pub(crate) type RuleVariables = [String; RULE_VARIABLES.len()];
 
 /// How a block ends.
 #[derive(PartialEq, Eq)]
@@ -50,16 +43,17 @@ pub(crate) enum Flow {
     Respond(StatusCode, String),
 }
 
+/// The state while snippets run for one interpretation of a request.
 pub(crate) struct Run<'a> {
     request: &'a Variables<'a>,
     cpu_budget: &'a mut CpuBudget,
     /// The path and the query that the client sent, as this run interprets them.
-    sent: &'a str,
+    sent_target: &'a str,
     /// The values for templates: `$0` to `$9` of the last match, then the [`RULE_VARIABLES`], and
     /// then the variables that `set` has defined.
     values: Vec<String>,
     /// The path and query after a `rewrite`, if there was one.
-    pub target: Option<String>,
+    pub rewritten_target: Option<String>,
     /// The header changes that the directives have made so far.
     pub edits: Edits,
     /// Whether the innermost block with `allow` or `deny` has denied the client.
@@ -67,50 +61,44 @@ pub(crate) struct Run<'a> {
     pub content_type: Option<HeaderValue>,
 }
 
+/// The kind of text that a regular expression is matched against.
+#[derive(Clone, Copy)]
+enum Input {
+    /// A percent-decoded path. Its groups are encoded again before they are stored.
+    DecodedPath,
+    Verbatim,
+}
+
 impl<'a> Run<'a> {
     pub fn new(
         request: &'a Variables<'a>,
-        sent: &'a str,
-        values: Values,
+        sent_target: &'a str,
+        rule_variables: RuleVariables,
         cpu_budget: &'a mut CpuBudget,
     ) -> Self {
         let values = std::iter::repeat_n(String::new(), CAPTURE_GROUPS)
-            .chain(values)
+            .chain(rule_variables)
             .collect();
         Self {
             request,
             cpu_budget,
-            sent,
+            sent_target,
             values,
-            target: None,
+            rewritten_target: None,
             edits: Edits::default(),
             is_denied: false,
             content_type: None,
         }
     }
 
-    /// The current path and query.
-    pub fn url(&self) -> (&str, &str) {
-        let target = self.target.as_deref().unwrap_or(self.sent);
-        target.split_once('?').unwrap_or((target, ""))
-    }
-
-    /// Runs a `configuration-snippet`. As in nginx, if a nested `location` matches, that location
-    /// runs instead of the snippet's own `return`, `rewrite`, `set` and `if` steps.
-    pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
-        // Forget the variables that an earlier snippet has defined with `set`.
-        self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
-        if self.select_location(&snippet.block, ANY_LENGTH)?.is_none() {
-            return self.run_block(&snippet.block);
-        }
-        // The outer block's `allow`, `deny` and headers still apply, but none of its steps.
-        self.run_block_with_steps(&snippet.block, &[])?;
-        Ok(self.run_location(snippet, "")?.unwrap_or(Flow::Continue))
-    }
-
     /// Runs a `server-snippet`. `rule_path` is the path of the matched Ingress rule. In nginx that
     /// rule is a `location` too, so it wins over the snippet's locations with a shorter prefix.
-    pub fn server_snippet(&mut self, snippet: &Snippet, rule_path: &str) -> Result<Flow, Refusal> {
+    pub fn run_server_snippet(
+        &mut self,
+        snippet: &Snippet,
+        rule_path: &str,
+    ) -> Result<Flow, Refusal> {
+        // Forget the variables that an earlier snippet has defined with `set`.
         self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
         let flow = self.run_block(&snippet.block)?;
         if matches!(flow, Flow::Respond(..)) {
@@ -119,53 +107,76 @@ impl<'a> Run<'a> {
         Ok(self.run_location(snippet, rule_path)?.unwrap_or(flow))
     }
 
-    /// Runs the snippet's matching location. Returns `None` if no location matches. Unless the path
-    /// was rewritten, prefix locations that are shorter than `rule_path` are ignored.
+    /// Runs a `configuration-snippet`. As in nginx, if a nested `location` matches, that location
+    /// runs instead of the snippet's own `return`, `rewrite`, `set` and `if` steps.
+    pub fn run_rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
+        self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
+        if self.select_location(&snippet.block, ANY_LENGTH)?.is_none() {
+            return self.run_block(&snippet.block);
+        }
+        // The outer block's `allow`, `deny` and headers still apply, but none of its steps.
+        self.run_block_with_steps(&snippet.block, &[])?;
+        let rule_path = "";
+        Ok(self
+            .run_location(snippet, rule_path)?
+            .unwrap_or(Flow::Continue))
+    }
+
+    /// Runs the snippet's matching `location` block. Returns `None` if no location matches. Unless
+    /// the path was rewritten, prefix locations that are shorter than `rule_path` are ignored.
+    ///
+    /// A location has no backend, so a request must leave it by a response or by a rewrite.
+    /// Otherwise nginx would look for a file, and find none:
+    ///
+    /// ```text
+    /// location /a { return 204; }            responds with 204
+    /// location /a { deny all; }              responds with 403
+    /// location /a { rewrite ^ /b last; }     routes /b again, if no location matches /b
+    /// location /a { add_header X-A 1; }      responds with 404
+    /// ```
     pub fn run_location(
         &mut self,
         snippet: &Snippet,
         rule_path: &str,
     ) -> Result<Option<Flow>, Refusal> {
-        let target_before = self.target.clone();
-        let shortest = if target_before.is_some() {
-            0
+        let target_before = self.rewritten_target.clone();
+        let min_prefix_length = if target_before.is_some() {
+            ANY_LENGTH
         } else {
             decoded(rule_path).len()
         };
-        let Some(location) = self.select_location(&snippet.block, shortest)? else {
+        let Some(location) = self.select_location(&snippet.block, min_prefix_length)? else {
             return Ok(None);
         };
-        // The location inherits a denial, and its own `allow` or `deny` can override it. That
-        // result holds only for the location, so the outer value is restored afterwards.
-        let was_denied = self.is_denied;
+        // The location inherits the outer block's denial, and its own `allow` or `deny` can
+        // override it, but only inside the location.
+        let is_denied_outside = self.is_denied;
         let flow = self.run_block(location)?;
-        let is_denied = std::mem::replace(&mut self.is_denied, was_denied);
+        let is_denied_in_location = std::mem::replace(&mut self.is_denied, is_denied_outside);
         Ok(Some(match flow {
             response @ Flow::Respond(..) => response,
-            _ if is_denied => Flow::Respond(StatusCode::FORBIDDEN, String::new()),
+            _ if is_denied_in_location => Flow::Respond(StatusCode::FORBIDDEN, String::new()),
             // The location rewrote the path to one that no location matches, so route it again.
             Flow::Continue | Flow::Last
-                if self.target != target_before
+                if self.rewritten_target != target_before
                     && self.select_location(&snippet.block, ANY_LENGTH)?.is_none() =>
             {
                 Flow::Last
             }
-            // A location has no backend, so nginx would look for a file and find none.
             _ => Flow::Respond(StatusCode::NOT_FOUND, String::new()),
         }))
     }
 
     /// Selects a location as nginx does: an exact match, then the longest prefix if it has `^~`,
-    /// then the first regular expression, then the longest prefix. Prefixes of fewer than
-    /// `shortest` bytes are ignored.
+    /// then the first regular expression, then the longest prefix.
     fn select_location<'b>(
         &mut self,
         block: &'b Block,
-        shortest: usize,
+        min_prefix_length: usize,
     ) -> Result<Option<&'b Block>, Refusal> {
         let path = self.path()?;
         // The longest matching prefix so far: its length, whether it has `^~`, and its block.
-        let mut longest_length = shortest;
+        let mut longest_length = min_prefix_length;
         let mut is_longest_final = false;
         let mut longest_block = None;
         for (location, inner) in &block.locations {
@@ -210,19 +221,20 @@ impl<'a> Run<'a> {
         if block.content_type.is_some() {
             self.content_type.clone_from(&block.content_type);
         }
-        // The steps run first, because this block's headers may use variables that they set. But
-        // the edits of nested `if` blocks belong after this block's, so they are appended last.
+        // The edits must end up in this order: earlier blocks, this block, its nested `if` blocks.
+        // But the steps, which include those `if` blocks, must run first, because this block's
+        // headers may use variables that they set. So their edits are collected separately.
         let earlier_edits = std::mem::take(&mut self.edits);
         let flow = self.run_steps(steps)?;
-        let edits_of_steps = std::mem::replace(&mut self.edits, earlier_edits);
-        self.headers(&block.headers)?;
-        self.edits.nest(edits_of_steps)?;
+        let nested_edits = std::mem::replace(&mut self.edits, earlier_edits);
+        self.append_headers(&block.headers)?;
+        self.edits.append_inner(nested_edits)?;
         Ok(flow)
     }
 
-    pub fn headers(&mut self, headers: &[Edit<Template>]) -> Result<(), Refusal> {
+    pub fn append_headers(&mut self, headers: &[Edit<Template>]) -> Result<(), Refusal> {
         let edits = Edits::expand(headers, |template| self.expand(template))?;
-        self.edits.nest(edits)
+        self.edits.append_inner(edits)
     }
 
     fn run_steps(&mut self, steps: &[Step]) -> Result<Flow, Refusal> {
@@ -270,7 +282,7 @@ impl<'a> Run<'a> {
             (Rewritten::Redirect(url), _) => Flow::Respond(StatusCode::FOUND, url),
             (Rewritten::Target(target, _), flag) => {
                 self.cpu_budget.spend(target.len())?;
-                self.target = Some(target);
+                self.rewritten_target = Some(target);
                 match flag {
                     Flag::Last => Flow::Last,
                     Flag::Break => Flow::Break,
@@ -283,8 +295,8 @@ impl<'a> Run<'a> {
     fn holds(&mut self, condition: &Condition) -> Result<bool, Refusal> {
         let value = match &condition.subject {
             Subject::Path => self.path()?,
-            // This is `$request_uri`, which a `rewrite` does not change.
-            Subject::Target => self.sent.into(),
+            // A `rewrite` does not change `$request_uri`.
+            Subject::RequestUri => self.sent_target.into(),
             Subject::Other(template) => self.expand(template)?.into(),
         };
         self.cpu_budget.spend(DIRECTIVE_COST + value.len())?;
@@ -329,6 +341,12 @@ impl<'a> Run<'a> {
 
     pub fn spend(&mut self, cost: usize) -> Result<(), Refusal> {
         Ok(self.cpu_budget.spend(cost)?)
+    }
+
+    /// The current path and query.
+    pub fn url(&self) -> (&str, &str) {
+        let target = self.rewritten_target.as_deref().unwrap_or(self.sent_target);
+        target.split_once('?').unwrap_or((target, ""))
     }
 
     /// The current path, percent-decoded as nginx matches it.
