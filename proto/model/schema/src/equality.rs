@@ -142,7 +142,7 @@ pub(crate) fn differing_members<'a>(
             None
         };
         let zero_members = zero_if_object.into_iter().flat_map(Node::members);
-        let members = outer_join(written_members(object, zero, ignored), zero_members);
+        let members = outer_join(members_except_unset(object, zero, ignored), zero_members);
         members.filter_map(|(name, (own, zero_member))| Some((name, own.or(zero_member)?)))
     });
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
@@ -150,7 +150,7 @@ pub(crate) fn differing_members<'a>(
 
 /// Returns an object's members in key order, without the `ignored` and the unset ones. If Go writes
 /// an unset member as `null`, as it does a Role's `rules`, then `[]` counts as unset too.
-fn written_members<'a>(
+fn members_except_unset<'a>(
     object: Option<Node<'a>>,
     zero: Option<Node<'a>>,
     ignored: &'static [&'static str],

@@ -17,7 +17,7 @@
 use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
 
-use super::{Quantities, equal, is_omitted, written_members, zero_value};
+use super::{Quantities, equal, is_omitted, members_except_unset, zero_value};
 use crate::managed::UNOWNED_METADATA;
 use crate::tree::TypeRef;
 
@@ -27,6 +27,14 @@ pub struct Respelling {
     path: Vec<Value>,
     old: Option<Value>,
     new: Option<Value>,
+}
+
+/// Finds the respellings between two objects of a built-in kind. List items are paired by their
+/// position. A `Node` is a parsed JSON value, and `ty` is its type in the schema.
+pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
+    let mut found = Vec::new();
+    compare(old, new, ty, None, &mut found);
+    found
 }
 
 impl Respelling {
@@ -87,14 +95,6 @@ fn child_mut<'a>(value: &'a mut Value, step: &Value) -> Option<&'a mut Value> {
     }
 }
 
-/// Finds the respellings between two objects of a built-in kind. List items are paired by their
-/// position. A `Node` is a parsed JSON value, and `ty` is its type in the schema.
-pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
-    let mut found = Vec::new();
-    compare(old, new, ty, None, &mut found);
-    found
-}
-
 /// The path to the current value, as a linked list on the call stack. It is only copied to the heap
 /// when a respelling is found.
 struct Path<'a> {
@@ -141,6 +141,16 @@ fn compare(
     }
 }
 
+/// Searches the members of an object. Kubernetes's Go types treat an empty member in three ways:
+///
+/// ```text
+/// subPath: ""     omitted: Go does not write this zero value
+/// resources: {}   always written: Go writes it even for an empty struct
+/// rules: null     unset: Go always writes it, as null, and [] means the same
+/// ```
+///
+/// Unset members are skipped. The other two mean the same as an absent member, so they are a
+/// respelling if only one object has them.
 fn compare_members(
     old: Option<Node<'_>>,
     new: Node<'_>,
@@ -148,8 +158,9 @@ fn compare_members(
     path: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
-    // Go writes some members even for an empty struct, such as a container's `resources: {}`.
-    let empty_struct = old.and_then(|_| zero_value(ty));
+    // Without an old object, there is no earlier spelling to keep, so members that Go always writes
+    // stay as the client sent them.
+    let always_written = old.and_then(|_| zero_value(ty));
     // Skip the type fields of the root, and the metadata that no field manager can own.
     let ignored = match path {
         None => &["apiVersion", "kind"],
@@ -159,10 +170,9 @@ fn compare_members(
         }) => UNOWNED_METADATA,
         Some(_) => &[],
     };
-    // Whether Go would omit the member, or would write the same value for an empty struct.
-    let is_zero = |member: Node<'_>| {
-        let in_empty_struct = empty_struct.and_then(|members| members.get(member.key()));
-        let equals_member = |other| {
+    let equals_absent = |member: Node<'_>| {
+        let zero_member = always_written.and_then(|members| members.get(member.key()));
+        let is_equal = |other| {
             equal(
                 member,
                 other,
@@ -170,22 +180,21 @@ fn compare_members(
                 Quantities::AsText,
             )
         };
-        is_omitted(member, ty) || in_empty_struct.is_some_and(equals_member)
+        is_omitted(member, ty) || zero_member.is_some_and(is_equal)
     };
-    // List the members in key order, without the ignored and the unset ones.
-    let old_members = written_members(old, empty_struct, ignored);
-    let new_members = written_members(Some(new), empty_struct, ignored);
+    let old_members = members_except_unset(old, always_written, ignored);
+    let new_members = members_except_unset(Some(new), always_written, ignored);
     // `pair` has the old and the new member of this name. Either may be missing.
     for (name, pair) in outer_join(old_members, new_members) {
         let step = Step::Key(name);
         let member_path = Some(&Path { parent: path, step });
         match pair {
             (Some(old), Some(new)) if old.text() == new.text() => {}
-            // One object writes a zero value where the other omits the member.
-            (Some(old), None) if is_zero(old) => {
+            // One object has an empty member that the other lacks.
+            (Some(old), None) if equals_absent(old) => {
                 found.push(respelling(member_path, Some(old), None))
             }
-            (None, Some(new)) if is_zero(new) => {
+            (None, Some(new)) if equals_absent(new) => {
                 found.push(respelling(member_path, None, Some(new)))
             }
             // The member has changed to a value that Go omits. The old value is recorded as `None`,

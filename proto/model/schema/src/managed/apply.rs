@@ -127,7 +127,20 @@ fn restore_unowned_metadata(result: &mut Value, live: &Value, applied: &Value) {
 }
 
 /// Removes the fields that the manager no longer sends, which are those in `previous` but not in
-/// `now_applied`. A field that another manager owns is kept.
+/// `now_applied`. A field that another manager owns is kept, unless its list item is removed.
+///
+/// Removing a field also removes its children. So, as in Kubernetes, two trial removals on copies
+/// of the object show what would vanish. Suppose that the manager had applied the containers `web`
+/// (with `image` and `tty`) and `log` (with `image`), and now applies only `web` with its `image`:
+///
+/// ```text
+/// field                owner now        in trial 1  unowned  in trial 2  in the result
+/// web.image            this manager     vanishes    no       stays       stays
+/// web.tty              none             vanishes    yes      vanishes    is removed
+/// web.imagePullPolicy  none (default)   vanishes    yes      vanishes    stays
+/// log                  none             vanishes    yes      vanishes    is removed
+/// log.image            another manager  vanishes    no       vanishes    is removed with log
+/// ```
 fn prune(
     merged: Value,
     previous: &FieldSet,
@@ -157,18 +170,15 @@ fn prune(
         still_owned.union(&other.fields);
     }
 
-    // Removing a field also removes its children, which may still have an owner. So, as in
-    // Kubernetes, trial removals on copies of the object first show what would be lost.
     // Trial 1 removes everything that the manager applied last time.
-    let first_trial = merged_without(&previously_applied);
-    let lost_in_first = merged_fields.clone().minus(&fields_of(&first_trial));
-    // Trial 2 removes only those of the lost fields that no manager owns any more.
-    let unowned = lost_in_first.minus(&with_parents(&still_owned));
-    let second_trial = merged_without(&unowned);
-    let lost_in_second = merged_fields.minus(&fields_of(&second_trial));
-    // Of the fields that trial 2 lost, remove only those that the manager had applied. The others,
-    // such as defaults, must stay if their parent stays.
-    merged_without(&lost_in_second.intersection(&previously_applied))
+    let without_previous = merged_without(&previously_applied);
+    let vanishes_with_previous = merged_fields.clone().minus(&fields_of(&without_previous));
+    // Trial 2 removes only those of the vanished fields that have no owner now.
+    let unowned = vanishes_with_previous.minus(&with_parents(&still_owned));
+    let without_unowned = merged_without(&unowned);
+    let vanishes_with_unowned = merged_fields.minus(&fields_of(&without_unowned));
+    // Remove only what the manager had applied. A default must stay if its parent stays.
+    merged_without(&vanishes_with_unowned.intersection(&previously_applied))
 }
 
 /// The fields of one other manager that the write changes.
