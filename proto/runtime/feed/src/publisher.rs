@@ -3,13 +3,20 @@
 //! streams that need them. It does no I/O.
 //!
 //! A [`Table`] is all those objects at one revision. A stream is a series of *batches*, and each
-//! batch brings the node up to the current table. A stream's first batch starts with a
-//! *checkpoint*, which is a recent table that is already encoded. Later batches have only changes.
+//! batch brings the node up to the current table. A batch consists of compressed *chunks*, and a
+//! final *commit* frame that tells the node how to apply them:
+//!
+//! - The first batch replaces the node's table (`COMMIT_REPLACE`): the node deletes every object
+//!   that the batch does not name. It has a *checkpoint*, which is a recent table that is already
+//!   encoded, and the changes since then. Most objects that a reconnecting node already has are
+//!   only named, and not sent again.
+//! - Each later batch updates the node's table (`COMMIT_UPDATE`). It has only a *delta*, the
+//!   changes since the previous batch.
 //!
 //! ```text
 //! open(since) -> checkpoint + changes, cursor at v7
 //! publish v8, publish v9
-//! advance(v7) -> changes v7..v9, cursor at v9
+//! advance(v7) -> delta v7..v9, cursor at v9
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -53,34 +60,10 @@ pub struct OutgoingBatch {
     pub cursor: Cursor,
     /// The compressed size in bytes.
     pub size: usize,
-    /// The batch's compressed parts (*chunks*) that are not sent yet.
+    /// The chunks that are not sent yet.
     chunks: VecDeque<Weak<Bytes>>,
     /// The frame that ends the batch. It is `None` once it is sent.
     commit: Option<Bytes>,
-}
-
-impl OutgoingBatch {
-    pub fn is_sent(&self) -> bool {
-        self.commit.is_none()
-    }
-
-    /// Returns the next bytes to send. Returns `None` if the whole batch is sent, or if
-    /// [`Publisher::trim`] has freed the batch's remaining chunks.
-    pub fn next_bytes(&mut self) -> Option<Bytes> {
-        let mut joined = Vec::new();
-        while let Some(chunk) = self.chunks.front() {
-            let chunk = chunk.upgrade()?;
-            self.chunks.pop_front();
-            // A large batch is sent chunk by chunk without copying. A small one is joined.
-            if self.size > SMALL_BATCH_BYTES {
-                return Some(Bytes::clone(&chunk));
-            }
-            joined.extend_from_slice(&chunk);
-        }
-        let commit = self.commit.take()?;
-        joined.extend_from_slice(&commit);
-        Some(joined.into())
-    }
 }
 
 /// Owns all versions and chunks. Streams hold only weak references to them, so a weak count shows
@@ -98,7 +81,7 @@ pub struct Publisher {
     /// The checkpoint, with the offset of its table.
     checkpoint: Option<(u64, Checkpoint)>,
     /// For `open`: the objects that have changed since the checkpoint, each encoded in full.
-    tail: Option<Vec<Chunk>>,
+    changes_since_checkpoint: Option<Vec<Chunk>>,
     /// For `advance`: the diffs from an earlier version to the current table, by its offset.
     deltas: BTreeMap<u64, Vec<Chunk>>,
     /// Chunks that no new batch uses, but that a stream may still be sending. The oldest is first.
@@ -106,6 +89,38 @@ pub struct Publisher {
 }
 
 impl Publisher {
+    /// Returns the first batch of a stream, for a node that has every change up to the revision
+    /// `since`. If `since` is zero, the batch has the whole table.
+    pub fn open(&mut self, since: u64) -> OutgoingBatch {
+        // A node is ahead only if the datastore was rolled back.
+        let since = if since > self.revision { 0 } else { since };
+        let Version { table, offset } = &*self.current;
+        let (_, checkpoint) = self
+            .checkpoint
+            .get_or_insert_with(|| (*offset, Checkpoint::new(table)));
+        // Send changed objects whole. A diff is impossible, because it is unknown which version of
+        // each object the node has.
+        let encode = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
+        let changes = self.changes_since_checkpoint.get_or_insert_with(encode);
+        let chunks = Vec::from_iter(checkpoint.since(since).chain(changes.iter()).cloned());
+        self.batch_of(&chunks, COMMIT_REPLACE)
+    }
+
+    /// Returns the delta from `cursor` to the current table. Returns `None` if `trim` has freed the
+    /// cursor's version, in which case the stream has to be opened again.
+    pub fn advance(&mut self, cursor: &Cursor) -> Option<OutgoingBatch> {
+        let from = cursor.0.upgrade()?;
+        let to = &self.current.table;
+        // `Action::splice` encodes an update as a byte-level diff.
+        let encode = || encode_changes(&from.table, to, Action::splice);
+        self.deltas.entry(from.offset).or_insert_with(encode);
+        Some(self.batch_of(&self.deltas[&from.offset], COMMIT_UPDATE))
+    }
+
+    pub fn is_current(&self, cursor: &Cursor) -> bool {
+        cursor.0.as_ptr() == Arc::as_ptr(&self.current)
+    }
+
     /// Makes `table` the current one, and returns whether any object has changed.
     pub fn publish(&mut self, table: Table) -> bool {
         self.revision = table.revision;
@@ -119,12 +134,12 @@ impl Publisher {
         }
         let offset = self.current.offset + changed_bytes;
         self.drop_checkpoint_if_old(offset, &table);
-        // The cached deltas and the tail end at the table that is being replaced.
+        // All cached changes lead to the table that is being replaced.
         for delta in std::mem::take(&mut self.deltas).into_values() {
             self.outdated.extend(delta);
         }
-        if let Some(tail) = self.tail.take() {
-            self.outdated.extend(tail);
+        if let Some(chunks) = self.changes_since_checkpoint.take() {
+            self.outdated.extend(chunks);
         }
         let previous = std::mem::replace(&mut self.current, Arc::new(Version { table, offset }));
         self.lagging_versions.push(previous);
@@ -137,44 +152,11 @@ impl Publisher {
         let Some((checkpoint_offset, checkpoint)) = &self.checkpoint else {
             return;
         };
-        let max_tail_bytes = table.bytes() as u64 / CHECKPOINT_DIVISOR;
-        if offset - *checkpoint_offset > max_tail_bytes {
+        let max_changed_bytes = table.bytes() as u64 / CHECKPOINT_DIVISOR;
+        if offset - *checkpoint_offset > max_changed_bytes {
             self.outdated.extend(checkpoint.chunks().cloned());
             self.checkpoint = None;
         }
-    }
-
-    /// Returns the first batch of a stream, for a node that has every change up to the revision
-    /// `since`. If `since` is zero, the batch has the whole table.
-    pub fn open(&mut self, since: u64) -> OutgoingBatch {
-        // A node is ahead only if the datastore was rolled back.
-        let since = if since > self.revision { 0 } else { since };
-        let Version { table, offset } = &*self.current;
-        let (_, checkpoint) = self
-            .checkpoint
-            .get_or_insert_with(|| (*offset, Checkpoint::new(table)));
-        // Send changed objects whole. A diff is impossible, because it is unknown which version of
-        // each object the node has.
-        let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
-        let tail = self.tail.get_or_insert_with(encode_tail);
-        // `checkpoint.since` leaves out the groups of objects that the node already has.
-        let chunks = Vec::from_iter(checkpoint.since(since).chain(tail.iter()).cloned());
-        self.batch_of(&chunks, COMMIT_REPLACE)
-    }
-
-    pub fn is_current(&self, cursor: &Cursor) -> bool {
-        cursor.0.as_ptr() == Arc::as_ptr(&self.current)
-    }
-
-    /// Returns the delta from `cursor` to the current table. Returns `None` if `trim` has freed the
-    /// cursor's version, in which case the stream has to be opened again.
-    pub fn advance(&mut self, cursor: &Cursor) -> Option<OutgoingBatch> {
-        let from = cursor.0.upgrade()?;
-        let to = &self.current.table;
-        // `Action::splice` encodes an update as a byte-level diff.
-        let encode = || encode_changes(&from.table, to, Action::splice);
-        self.deltas.entry(from.offset).or_insert_with(encode);
-        Some(self.batch_of(&self.deltas[&from.offset], COMMIT_UPDATE))
     }
 
     /// Frees the tables and chunks that no stream needs. If the remaining ones exceed a limit, the
@@ -227,6 +209,30 @@ impl Publisher {
             chunks: chunks.iter().map(Arc::downgrade).collect(),
             commit: Some(frame::commit(commit_type, self.revision, checksum)),
         }
+    }
+}
+
+impl OutgoingBatch {
+    pub fn is_sent(&self) -> bool {
+        self.commit.is_none()
+    }
+
+    /// Returns the next bytes to send. Returns `None` if the whole batch is sent, or if
+    /// [`Publisher::trim`] has freed the batch's remaining chunks.
+    pub fn next_bytes(&mut self) -> Option<Bytes> {
+        let mut joined = Vec::new();
+        while let Some(chunk) = self.chunks.front() {
+            let chunk = chunk.upgrade()?;
+            self.chunks.pop_front();
+            // A large batch is sent chunk by chunk without copying. A small one is joined.
+            if self.size > SMALL_BATCH_BYTES {
+                return Some(Bytes::clone(&chunk));
+            }
+            joined.extend_from_slice(&chunk);
+        }
+        let commit = self.commit.take()?;
+        joined.extend_from_slice(&commit);
+        Some(joined.into())
     }
 }
 
