@@ -39,17 +39,17 @@ pub struct ScenarioRun<'a> {
     lab: &'a Lab,
     load: Arc<Load>,
     clients: BTreeMap<String, Client>,
-    /// The servers' names as of the last [`Step::Roles`], with the leader first.
+    /// The servers' names as of the last [`Step::AssignRoles`], with the leader first.
     pub roles: Vec<String>,
     /// When a server was last paused, on the load's clock.
     paused_at: u64,
     /// Whether a link of the leader is cut. Only such a cut is certain to drop packets.
     is_leader_link_cut: bool,
     faults: Faults,
-    /// The number of rounds that `write_bulk` has written. It is `None` unless a disk is full.
+    /// The number of rounds that `use_up_space` has written. It is `None` unless a disk is full.
     bulk_rounds: Option<usize>,
     backup: Option<restore::Backup>,
-    /// Whether the last `Step::Installing` killed the leader only after the snapshot transfer.
+    /// Whether the last [`Step::KillLeaderDuringSnapshot`] came only after the snapshot's transfer.
     was_kill_late: bool,
     /// An open watch, which its server must close after losing contact with the leader.
     watch: Option<http::Response<Body>>,
@@ -84,122 +84,120 @@ impl<'a> ScenarioRun<'a> {
         }
     }
 
-    fn name(&self, role: usize) -> anyhow::Result<String> {
+    fn name_of(&self, role: usize) -> anyhow::Result<String> {
         self.roles
             .get(role)
             .cloned()
             .context("roles are not known yet, or the lab has too few servers")
     }
 
-    fn names(&self, roles: &[usize]) -> anyhow::Result<Vec<String>> {
-        roles.iter().map(|role| self.name(*role)).collect()
+    fn names_of(&self, roles: &[usize]) -> anyhow::Result<Vec<String>> {
+        roles.iter().map(|role| self.name_of(*role)).collect()
     }
 
     pub async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         match step {
-            Step::Roles => self.roles = self.wait_for_roles().await?,
+            Step::AssignRoles => self.roles = self.wait_for_roles().await?,
             Step::Kill(roles) => {
-                let names = self.names(roles)?;
+                let names = self.names_of(roles)?;
                 let what = format!("killed {names:?}");
+                // Every scenario that kills servers kills the leader too.
                 self.kill(&names, what, LEADER_LOST).await?;
             }
             Step::Stop(role) => self.stop(*role).await?,
             Step::Start(roles) => {
-                for name in self.names(roles)? {
+                for name in self.names_of(roles)? {
                     self.lab.run("start", &[&name]).await?;
                 }
             }
             Step::Pause(role) => self.pause(*role).await?,
             Step::Resume(role) => self.resume(*role).await?,
-            Step::Cut(links) => self.cut_links(links).await?,
-            Step::Delay(pairs) => {
+            Step::CutLinks(links) => self.cut_links(links).await?,
+            Step::DelayLinks(pairs) => {
                 for (a, b) in pairs {
-                    let (a, b) = (self.name(*a)?, self.name(*b)?);
+                    let (a, b) = (self.name_of(*a)?, self.name_of(*b)?);
                     let link = [&a, &b, "300ms", "--jitter=60ms", "--loss=2"];
                     self.lab.run("delay", &link).await?;
                 }
             }
-            Step::SameLeader => {
-                let (was, status) = (self.name(LEADER)?, self.lab.status().await?);
-                ensure!(status.leader() == Some(&was), "{was} no longer leads");
+            Step::ExpectSameLeader => {
+                let (former, status) = (self.name_of(LEADER)?, self.lab.status().await?);
+                ensure!(status.leader() == Some(&former), "{former} no longer leads");
             }
-            Step::Heal => self.heal_all_links().await?,
-            Step::Mend(a, b) => {
-                let (a, b) = (self.name(*a)?, self.name(*b)?);
+            Step::HealAll => self.heal_all_links().await?,
+            Step::HealPair(a, b) => {
+                let (a, b) = (self.name_of(*a)?, self.name_of(*b)?);
                 self.lab.run("heal", &[&a, &b]).await?;
                 self.load.mark(format!("healed {a} and {b}"), LEADER_KEPT);
             }
-            Step::OtherLeader => self.wait_for_other_leader().await?,
-            Step::Written(count) => self.wait_for_writes(*count).await?,
-            // No write may succeed, because there is no quorum.
-            Step::Unwritten(time) => {
+            Step::AwaitOtherLeader => self.wait_for_other_leader().await?,
+            Step::AwaitWrites(count) => self.wait_for_writes(*count).await?,
+            Step::ExpectNoWrites(time) => {
                 let since = self.load.now();
                 sleep(*time).await;
                 let written = self.load.written_since(since);
                 ensure!(written == 0, "{written} writes without a majority");
             }
-            Step::Ready => self.wait_until_ready().await?,
-            Step::Load(time) => sleep(*time).await,
-            Step::Remove(role) => self.remove(*role).await?,
+            Step::AwaitReady => self.wait_until_ready().await?,
+            Step::RunLoad(time) => sleep(*time).await,
+            Step::RemoveMember(role) => self.remove(*role).await?,
             Step::Rejoin(role) => self.rejoin(*role).await?,
-            Step::Watch(role) => {
-                let client = &self.clients[&self.name(*role)?];
+            Step::OpenWatch(role) => {
+                let client = &self.clients[&self.name_of(*role)?];
                 let watch = client.silent_watch(self.load.namespace()).await?;
                 ensure!(watch.status() == 200, "a watch: {}", watch.status());
                 self.watch = Some(watch);
             }
-            Step::OutOfTouch(role) => self.check_partitioned(*role).await?,
-            Step::Refused => self.check_writes_refused().await?,
-            Step::Clock(role, seconds) => self.move_clock(*role, *seconds).await?,
-            // Only a FUSE disk can slow down a sync or lose unsynced writes.
-            Step::Loose(roles) => self.move_to_fuse_disks(roles).await?,
-            Step::Slow(role, time) => {
-                let name = self.name(*role)?;
+            Step::ExpectPartitioned(role) => self.check_partitioned(*role).await?,
+            Step::ExpectWritesRefused => self.check_writes_refused().await?,
+            Step::MoveClock(role, seconds) => self.move_clock(*role, *seconds).await?,
+            Step::UseFuseDisks(roles) => self.move_to_fuse_disks(roles).await?,
+            Step::DelaySyncs(role, time) => {
+                let name = self.name_of(*role)?;
                 self.faults.slow(&name, *time).await?;
                 let what = format!("a sync of {name} takes {} ms", time.as_millis());
                 self.load.mark(what, LEADER_KEPT);
             }
-            // `PowerLost` discards all unsynced writes, and `PowerCut` a random part.
-            Step::PowerCut(roles) | Step::PowerLost(roles) => {
-                let loses_all = matches!(step, Step::PowerLost(_));
-                self.cut_power(self.names(roles)?, loses_all).await?;
+            Step::CutPowerLosingSome(roles) | Step::CutPowerLosingAll(roles) => {
+                let loses_all = matches!(step, Step::CutPowerLosingAll(_));
+                self.cut_power(self.names_of(roles)?, loses_all).await?;
             }
-            Step::Small(role) => self.move_to_small_disk(*role).await?,
-            Step::Fill(role) => {
-                let name = self.name(*role)?;
+            Step::UseSmallDisk(role) => self.move_to_small_disk(*role).await?,
+            Step::FillDisk(role) => {
+                let name = self.name_of(*role)?;
                 self.faults.fill(self.lab, &name).await?;
                 let what = format!("filled the disk of {name}");
                 self.load.mark(what, LEADER_KEPT);
                 self.bulk_rounds.get_or_insert(0);
             }
-            Step::Free(role) => {
-                let name = self.name(*role)?;
+            Step::FreeDisk(role) => {
+                let name = self.name_of(*role)?;
                 self.faults.free(self.lab, &name).await?;
                 let what = format!("freed the disk of {name}");
                 self.load.mark(what, LEADER_KEPT);
                 self.bulk_rounds = None;
             }
-            Step::Damage { who, how, trials } => {
-                let name = self.name(*who)?;
-                for damage in Damage::all(*how, *trials) {
+            Step::DamageFiles { role, kind, trials } => {
+                let name = self.name_of(*role)?;
+                for damage in Damage::all(*kind, *trials) {
                     self.damage(&name, damage).await?;
                 }
             }
-            Step::Wipe(role) => self.wipe(*role).await?,
-            Step::Backup => self.save_backup().await?,
-            Step::Restore(role) => self.restore(*role).await?,
-            Step::Outgrow(role) => self.write_until_log_is_purged(*role).await?,
-            Step::Installing(role) => self.kill_leader_during_snapshot(*role).await?,
-            Step::Overdue(role) => self.wait_for_not_ready_write(*role).await?,
-            Step::NodesStay(time) => self.check_nodes_stay_ready(*time).await?,
-            Step::InTime { round, tries } => self.repeat_while_kill_is_late(round, *tries).await?,
-            Step::Claims(role, within) => self.wait_for_leader_claim(*role, *within).await?,
+            Step::WipeDisk(role) => self.wipe(*role).await?,
+            Step::SaveBackup => self.save_backup().await?,
+            Step::RestoreBackup(role) => self.restore(*role).await?,
+            Step::WriteUntilLogPurged(role) => self.write_until_log_is_purged(*role).await?,
+            Step::KillLeaderDuringSnapshot(role) => self.kill_leader_during_snapshot(*role).await?,
+            Step::AwaitNotReadyWrite(role) => self.wait_for_not_ready_write(*role).await?,
+            Step::ExpectNodesReady(time) => self.check_nodes_stay_ready(*time).await?,
+            Step::RetryIfKillIsLate { round, tries } => self.retry_if_late(round, *tries).await?,
+            Step::AwaitLeaderClaim(role, time) => self.wait_for_leader_claim(*role, *time).await?,
         }
         Ok(())
     }
 
     async fn stop(&self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let leader_lost = self.lab.status().await?.leader() == Some(name.as_str());
         let since = self.load.now();
         self.lab.run("stop", &[&name]).await?;
@@ -209,7 +207,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     async fn pause(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let since = self.load.now();
         self.lab.run("pause", &[&name]).await?;
         let what = format!("paused {name}");
@@ -225,7 +223,7 @@ impl<'a> ScenarioRun<'a> {
         let before = self.lab.status().await?.cuts.len();
         let since = self.load.now();
         for (from, to) in links {
-            let (from, to) = (self.name(*from)?, self.name(*to)?);
+            let (from, to) = (self.name_of(*from)?, self.name_of(*to)?);
             self.lab.run("cut", &["--one-way", &from, &to]).await?;
         }
         self.is_leader_link_cut |= links.iter().any(|(a, b)| *a == LEADER || *b == LEADER);
@@ -249,9 +247,9 @@ impl<'a> ScenarioRun<'a> {
     }
 
     async fn wait_for_other_leader(&mut self) -> anyhow::Result<()> {
-        let former = self.name(LEADER)?;
+        let former = self.name_of(LEADER)?;
         // If the leader's disk is full, the leader fails only after large writes.
-        self.write_bulk(async |run: &Self| run.has_other_leader(&former).await)
+        self.use_up_space(async |run: &Self| run.has_other_leader(&former).await)
             .await?;
         self.wait_until("another server leads", async |run: &Self| {
             run.has_other_leader(&former).await
@@ -267,7 +265,7 @@ impl<'a> ScenarioRun<'a> {
     async fn wait_for_writes(&self, count: usize) -> anyhow::Result<()> {
         let since = self.load.now();
         let what = "writes are accepted";
-        self.within(RECOVERY_TIMEOUT, what, async |run: &Self| {
+        self.wait_at_most(RECOVERY_TIMEOUT, what, async |run: &Self| {
             Ok(run.load.written_since(since) >= count)
         })
         .await
@@ -275,7 +273,7 @@ impl<'a> ScenarioRun<'a> {
 
     async fn move_clock(&mut self, role: usize, seconds: i64) -> anyhow::Result<()> {
         const TOLERANCE_SECONDS: i64 = 600;
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         self.faults.move_clock(self.lab, &name, seconds)?;
         let server_time = self.clients[&name].clock().await?;
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
@@ -290,7 +288,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     async fn move_to_fuse_disks(&mut self, roles: &[usize]) -> anyhow::Result<()> {
-        for name in self.names(roles)? {
+        for name in self.names_of(roles)? {
             self.lab.run("stop", &[&name]).await?;
             self.faults.move_to_fuse_disk(self.lab, &name).await?;
             self.lab.run("start", &[&name]).await?;
@@ -300,7 +298,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     async fn move_to_small_disk(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         self.lab.run("stop", &[&name]).await?;
         self.faults.move_to_small_disk(self.lab, &name).await?;
         self.lab.run("start", &[&name]).await?;
@@ -308,11 +306,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     /// Repeats `round` until it kills the leader in time, during a snapshot transfer.
-    async fn repeat_while_kill_is_late(
-        &mut self,
-        round: &[Step],
-        tries: usize,
-    ) -> anyhow::Result<()> {
+    async fn retry_if_late(&mut self, round: &[Step], tries: usize) -> anyhow::Result<()> {
         for _ in 0..tries {
             for step in round {
                 Box::pin(self.step(step)).await?;
@@ -324,17 +318,17 @@ impl<'a> ScenarioRun<'a> {
         anyhow::bail!("the fault came too late {tries} times")
     }
 
-    /// Kills these servers, and discards all their unsynced writes or a random part of them.
     async fn cut_power(&mut self, names: Vec<String>, loses_all: bool) -> anyhow::Result<()> {
         for name in &names {
             // Fail any delayed `fsync`, during which the process could not be killed.
             self.faults.fail_pending_syncs(name).await?;
         }
         let what = format!("cut the power of {names:?}");
+        // In every scenario, a power cut leaves no leader that has a quorum.
         self.kill(&names, what, LEADER_LOST).await?;
         for name in &names {
-            let seen = self.faults.cut_power(name, loses_all).await?;
-            self.notes.push(format!("{name}: {seen}"));
+            let losses = self.faults.cut_power(name, loses_all).await?;
+            self.notes.push(format!("{name}: {losses}"));
         }
         Ok(())
     }
@@ -351,10 +345,10 @@ impl<'a> ScenarioRun<'a> {
             self.lab.run("kill", &[name]).await?;
         }
         let status = self.lab.status().await?;
-        let alive = status
+        let survivor = status
             .servers()
             .find(|host| host.running && names.contains(&host.name));
-        ensure!(alive.is_none(), "{names:?} still run after kill -9");
+        ensure!(survivor.is_none(), "{names:?} still run after kill -9");
         Ok(())
     }
 
@@ -379,11 +373,11 @@ impl<'a> ScenarioRun<'a> {
         what: &str,
         condition: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        self.within(STEP_TIMEOUT, what, condition).await
+        self.wait_at_most(STEP_TIMEOUT, what, condition).await
     }
 
     /// Polls until `condition` holds. Fails after `time`, with `what` as the message.
-    async fn within(
+    async fn wait_at_most(
         &self,
         time: Duration,
         what: &str,
@@ -400,7 +394,7 @@ impl<'a> ScenarioRun<'a> {
 
     /// If a disk is full, writes large objects until `enough` returns true. A full disk has no
     /// effect until such writes have used up the free space inside the database's own files.
-    async fn write_bulk(
+    async fn use_up_space(
         &mut self,
         enough: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
@@ -437,7 +431,7 @@ impl<'a> ScenarioRun<'a> {
     /// believe that it is the leader. The later check of the load's operations shows whether the
     /// server responded correctly.
     async fn resume(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let resume = async {
             let resumed_at = self.load.now();
             self.lab.run("resume", &[&name]).await?;
@@ -478,7 +472,7 @@ impl<'a> ScenarioRun<'a> {
 
     /// Checks that a partitioned server becomes unready, closes its watches, and returns 503.
     async fn check_partitioned(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let client = self.clients[&name].clone();
         let begun = Instant::now();
         self.wait_until("the server says that it is not ready", async |_: &Self| {
@@ -492,7 +486,7 @@ impl<'a> ScenarioRun<'a> {
             "a read at {name} returns {status:?} instead of 503"
         );
         let watch = client.watch(self.load.namespace(), 0).await;
-        let refused = watch.is_ok_and(|answer| answer.status() == 503);
+        let refused = watch.is_ok_and(|response| response.status() == 503);
         ensure!(refused, "{name} begins a watch");
         if let Some(mut open) = self.watch.take() {
             let ended = timeout(STEP_TIMEOUT, open.body_mut().frame()).await;
@@ -512,7 +506,7 @@ impl<'a> ScenarioRun<'a> {
         let refusals =
             |run: &Self| -> u64 { run.clients.values().map(Client::refused_as_full).sum() };
         let before = refusals(self);
-        self.write_bulk(async |run: &Self| Ok(refusals(run) > before))
+        self.use_up_space(async |run: &Self| Ok(refusals(run) > before))
             .await?;
         let read = |operation: &Operation| {
             operation.invoked > since
@@ -569,12 +563,11 @@ impl<'a> ScenarioRun<'a> {
             StartResult::Served => format!("{description}: harmless"),
             StartResult::Refused => format!("{description}: {message}"),
         });
-        // A server that refuses to start must blame its files, with one of these words in its
-        // message. The files are then restored, so that the scenario can continue.
+        // A refusal must blame the files, as in "Restore the keys from a backup".
         if let StartResult::Refused = start_result {
-            let words = ["damaged", "sealed", "keys", "whole"];
+            let damage_words = ["damaged", "sealed", "keys", "whole"];
             ensure!(
-                words.iter().any(|word| message.contains(word)),
+                damage_words.iter().any(|word| message.contains(word)),
                 "{name} refused without saying that its files are damaged: {message}; its start: {started:?}"
             );
             self.faults.undo_damage(self.lab, name)?;

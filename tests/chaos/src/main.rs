@@ -1,9 +1,13 @@
 //! `caravel-chaos` injects faults into a real cluster under load, and checks the responses that its
 //! clients got. The cluster is a *lab*: its hosts are Linux namespaces on one machine.
 //!
-//! `scenario` lists the faults, `run` carries them out, and `verdict` has the checks. The checks
-//! share no code with Caravel. They read only the *history*, which is the record of all client
-//! operations. The history is also saved, so that the command `check` can repeat the checks.
+//! - `scenario` lists the steps of each scenario, such as killing the leader.
+//! - `run` runs one scenario, and `field` carries out each of its steps.
+//! - `verdict` checks the *history*, which is the record of all client operations. The checks share
+//!   no code with Caravel. The history is saved, so that the command `check` can repeat them.
+//!
+//! Two hidden commands run as child processes of the tests. `disk` mounts a simulated disk that can
+//! be slowed or lose power. `store` (the module `alone`) runs a datastore without a cluster.
 
 mod alone;
 mod client;
@@ -132,9 +136,9 @@ fn exit_code(all_passed: bool) -> ExitCode {
 
 async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
     for name in args.scenarios.iter().chain(&args.except) {
-        let known = SCENARIOS.iter().any(|scenario| scenario.name == name);
+        let is_known = SCENARIOS.iter().any(|scenario| scenario.name == name);
         anyhow::ensure!(
-            known,
+            is_known,
             "there is no scenario {name:?}; `caravel-chaos list` shows them"
         );
     }
@@ -147,25 +151,25 @@ async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
         kills: args.kills,
         cuts: args.cuts,
         pause: Duration::from_secs(args.pause),
-        hold: Duration::from_secs(args.hold),
-        power: args.power,
+        fault_duration: Duration::from_secs(args.hold),
+        power_cuts: args.power,
         damages: args.damages,
     };
     // A roaming worker picks a server for each request. A pinned worker always uses the same
     // server, so its timeout must outlast a pause of that server.
-    let settings = load::LoadSettings {
+    let load_settings = load::LoadSettings {
         workers: args.workers,
         pace: Duration::from_millis(args.pace),
         roaming_timeout: Duration::from_secs(8),
         pinned_timeout: Duration::from_secs(args.pause + 15),
     };
-    let wanted = |name: &str| {
+    let is_wanted = |name: &str| {
         args.scenarios.is_empty() || args.scenarios.iter().any(|wanted_name| wanted_name == name)
     };
     let mut all_passed = true;
-    let servers = lab.status().await?.servers().count();
-    for scenario in SCENARIOS.iter().filter(|scenario| wanted(scenario.name)) {
-        if scenario.servers != servers {
+    let server_count = lab.status().await?.servers().count();
+    for scenario in SCENARIOS.iter().filter(|scenario| is_wanted(scenario.name)) {
+        if scenario.servers != server_count {
             println!("skip {}: needs {} servers", scenario.name, scenario.servers);
             continue;
         }
@@ -174,15 +178,15 @@ async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
             continue;
         }
         let begun = Instant::now();
-        let report = run::run(&lab, scenario, &parameters, settings, args.watchers).await?;
+        let report = run::run(&lab, scenario, &parameters, load_settings, args.watchers).await?;
         report
             .history
             .save(&args.histories.join(format!("{}.jsonl", scenario.name)))?;
         let passed = report.verdict.violations.is_empty();
         all_passed &= passed;
-        let word = if passed { "ok  " } else { "FAIL" };
+        let label = if passed { "ok  " } else { "FAIL" };
         println!(
-            "{word} {} ({} s): {}",
+            "{label} {} ({} s): {}",
             scenario.name,
             begun.elapsed().as_secs(),
             report.verdict

@@ -106,7 +106,9 @@ async fn run_steps(
     scenario: &Scenario,
     parameters: &Parameters,
 ) -> anyhow::Result<()> {
-    scenario_run.step(&Step::Written(WARM_UP_WRITES)).await?;
+    scenario_run
+        .step(&Step::AwaitWrites(WARM_UP_WRITES))
+        .await?;
     for (i, step) in (scenario.steps)(parameters).iter().enumerate() {
         if let Err(error) = scenario_run.step(step).await {
             return Err(error.context(format!(

@@ -1,6 +1,8 @@
 //! The chaos scenarios. Each is a list of [`Step`]s, which `field.rs` carries out on a test cluster
-//! while clients keep reading and writing (the *load*). A step names a server by its *role*: 0 is
-//! the server that was the leader at the last `Step::Roles`, and the other servers are numbered
+//! while clients keep reading and writing (the *load*).
+//!
+//! A step names a server by its *role*, a `usize`. [`LEADER`] is the server that was the leader at
+//! the last `Step::AssignRoles`, even if it has been killed since. The other servers are numbered
 //! from 1 in the order of their names.
 
 use crate::faults::DamageKind;
@@ -12,12 +14,12 @@ mod partitions;
 pub const LEADER: usize = 0;
 pub const FOLLOWER_1: usize = 1;
 pub const FOLLOWER_2: usize = 2;
-const ALL: [usize; 3] = [LEADER, FOLLOWER_1, FOLLOWER_2];
+const ALL_SERVERS: [usize; 3] = [LEADER, FOLLOWER_1, FOLLOWER_2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Waits for a leader, and assigns the roles anew.
-    Roles,
+    AssignRoles,
     Kill(Vec<usize>),
     /// Shuts the server down gracefully.
     Stop(usize),
@@ -27,99 +29,99 @@ pub enum Step {
     /// it during the pause.
     Resume(usize),
     /// Cuts these network links, each in the direction (from, to).
-    Cut(Vec<(usize, usize)>),
-    /// Gives each pair of servers a round trip of 300 ms, with jitter and 2 % loss, until `Heal`.
-    Delay(Vec<(usize, usize)>),
-    /// Checks that the leader has not changed since `Roles`.
-    SameLeader,
+    CutLinks(Vec<(usize, usize)>),
+    /// Gives each pair of servers a round trip of 300 ms, jitter and 2 % loss, until `HealAll`.
+    DelayLinks(Vec<(usize, usize)>),
+    /// Checks that the leader has not changed since `AssignRoles`.
+    ExpectSameLeader,
     /// Heals all links. If a link of the leader was cut, also checks that the cuts really dropped
     /// packets.
-    Heal,
-    /// Waits until the leader has changed since `Roles`.
-    OtherLeader,
+    HealAll,
+    /// Waits until the leader has changed since `AssignRoles`.
+    AwaitOtherLeader,
     /// Waits until this many new writes are acknowledged.
-    Written(usize),
+    AwaitWrites(usize),
     /// Checks for this long that no write is acknowledged, because there is no quorum.
-    Unwritten(Duration),
+    ExpectNoWrites(Duration),
     /// Waits until all running servers are ready.
-    Ready,
+    AwaitReady,
     /// Lets the load run for this long.
-    Load(Duration),
+    RunLoad(Duration),
     /// Removes the server from the Raft cluster.
-    Remove(usize),
+    RemoveMember(usize),
     /// Joins a removed server again as a new member, with an empty disk and a new token.
     Rejoin(usize),
-    /// Opens a watch on the server, for a later `OutOfTouch`.
-    Watch(usize),
+    /// Opens a watch on the server, for a later `ExpectPartitioned`.
+    OpenWatch(usize),
     /// Checks that a partitioned server is unready, serves nothing, and has closed the watch that
-    /// `Watch` opened.
-    OutOfTouch(usize),
+    /// `OpenWatch` opened.
+    ExpectPartitioned(usize),
     /// Sets the server's clock this many seconds ahead.
-    Clock(usize, i64),
-    /// Moves the servers' data to FUSE disks, which `Slow`, `PowerCut` and `PowerLost` need.
-    Loose(Vec<usize>),
+    MoveClock(usize, i64),
+    /// Moves the servers' data to FUSE disks, which can delay syncs and lose unsynced writes.
+    UseFuseDisks(Vec<usize>),
     /// Makes each `fsync` of the server take this long.
-    Slow(usize, Duration),
+    DelaySyncs(usize, Duration),
     /// Kills the servers, and discards a random part of their unsynced writes.
-    PowerCut(Vec<usize>),
+    CutPowerLosingSome(Vec<usize>),
     /// Kills the servers, and discards all their unsynced writes.
-    PowerLost(Vec<usize>),
-    /// Moves the server's data to a small disk, which `Fill` fills and `Free` frees again.
-    Small(usize),
-    Fill(usize),
-    Free(usize),
+    CutPowerLosingAll(Vec<usize>),
+    /// Moves the server's data to a small disk, which `FillDisk` fills and `FreeDisk` frees again.
+    UseSmallDisk(usize),
+    FillDisk(usize),
+    FreeDisk(usize),
     /// Checks that writes are refused for lack of disk space, and that reads succeed.
-    Refused,
+    ExpectWritesRefused,
     /// Stops the server, damages one of its files and starts it, `trials` times.
-    Damage {
-        who: usize,
-        how: DamageKind,
+    DamageFiles {
+        role: usize,
+        kind: DamageKind,
         trials: usize,
     },
     /// Empties the server's disk. The server must return as a new member, and not under its old ID.
-    Wipe(usize),
+    WipeDisk(usize),
     /// Heals only the links between these two servers.
-    Mend(usize, usize),
+    HealPair(usize, usize),
     /// Saves a backup under load, and records which objects it must contain.
-    Backup,
+    SaveBackup,
     /// Kills all servers, and restores the backup on the given server. A server with the old data
     /// must be refused. The other two servers then join as new members.
-    Restore(usize),
+    RestoreBackup(usize),
     /// Writes until the leader has purged log entries that this partitioned follower lacks.
-    Outgrow(usize),
+    WriteUntilLogPurged(usize),
     /// Heals all links, and kills the leader while it sends this follower a snapshot.
-    Installing(usize),
-    /// Runs `round`, which contains an `Installing` step. If the snapshot was already installed
-    /// when that step killed the leader, repeats the round, up to `tries` times.
-    InTime {
+    KillLeaderDuringSnapshot(usize),
+    /// Runs `round`, which contains a `KillLeaderDuringSnapshot`. If the snapshot was already
+    /// installed when that step killed the leader, repeats the round, up to `tries` times.
+    RetryIfKillIsLate {
         round: Vec<Step>,
         tries: usize,
     },
     /// Waits until this partitioned leader tries to mark a node as not ready, because it sees no
     /// heartbeats. All nodes must stay ready.
-    Overdue(usize),
+    AwaitNotReadyWrite(usize),
     /// Checks for this long that all nodes are ready.
-    NodesStay(Duration),
+    ExpectNodesReady(Duration),
     /// Waits up to this long for the server to report that it is the leader. The step succeeds even
     /// if the server never does.
-    Claims(usize, Duration),
+    AwaitLeaderClaim(usize, Duration),
 }
 
 /// The usual check that the cluster accepts writes.
-const WRITES_SUCCEED: Step = Step::Written(20);
+const WRITES_SUCCEED: Step = Step::AwaitWrites(20);
 
 /// The durations and the numbers of repetitions of the scenarios.
 #[derive(Clone, Copy, Debug)]
 pub struct Parameters {
+    /// How many times the leader is killed.
     pub kills: usize,
     /// The most combinations of cut links to try.
     pub cuts: usize,
     /// How long the leader is paused.
     pub pause: Duration,
-    /// How long other faults last.
-    pub hold: Duration,
-    /// The number of power failures.
-    pub power: usize,
+    /// How long a fault other than a pause lasts.
+    pub fault_duration: Duration,
+    pub power_cuts: usize,
     /// The number of trials for each kind of file damage.
     pub damages: usize,
 }
@@ -139,12 +141,12 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             let round = [
-                Step::Roles,
+                Step::AssignRoles,
                 Step::Kill(vec![LEADER]),
-                Step::OtherLeader,
+                Step::AwaitOtherLeader,
                 WRITES_SUCCEED,
                 Step::Start(vec![LEADER]),
-                Step::Ready,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ];
             vec![round; parameters.kills].concat()
@@ -156,20 +158,20 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             vec![
-                Step::Roles,
-                Step::Watch(LEADER),
-                Step::Cut(vec![
+                Step::AssignRoles,
+                Step::OpenWatch(LEADER),
+                Step::CutLinks(vec![
                     (LEADER, FOLLOWER_1),
                     (FOLLOWER_1, LEADER),
                     (LEADER, FOLLOWER_2),
                     (FOLLOWER_2, LEADER),
                 ]),
-                Step::OtherLeader,
+                Step::AwaitOtherLeader,
                 WRITES_SUCCEED,
-                Step::Load(parameters.hold),
-                Step::OutOfTouch(LEADER),
-                Step::Heal,
-                Step::Ready,
+                Step::RunLoad(parameters.fault_duration),
+                Step::ExpectPartitioned(LEADER),
+                Step::HealAll,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -180,13 +182,13 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             vec![
-                Step::Roles,
+                Step::AssignRoles,
                 Step::Pause(LEADER),
-                Step::OtherLeader,
-                Step::Load(parameters.pause),
+                Step::AwaitOtherLeader,
+                Step::RunLoad(parameters.pause),
                 WRITES_SUCCEED,
                 Step::Resume(LEADER),
-                Step::Ready,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -208,10 +210,10 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             let round = [
-                Step::Roles,
-                Step::Kill(ALL.to_vec()),
-                Step::Start(ALL.to_vec()),
-                Step::Ready,
+                Step::AssignRoles,
+                Step::Kill(ALL_SERVERS.to_vec()),
+                Step::Start(ALL_SERVERS.to_vec()),
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ];
             vec![round; 3].concat()
@@ -226,12 +228,12 @@ pub const SCENARIOS: &[Scenario] = &[
                 vec![
                     Step::Stop(role),
                     Step::Start(vec![role]),
-                    Step::Ready,
+                    Step::AwaitReady,
                     WRITES_SUCCEED,
                 ]
             };
             [
-                vec![Step::Roles],
+                vec![Step::AssignRoles],
                 restart(FOLLOWER_1),
                 restart(FOLLOWER_2),
                 restart(LEADER),
@@ -245,21 +247,21 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             vec![
-                Step::Roles,
-                Step::Cut(vec![
+                Step::AssignRoles,
+                Step::CutLinks(vec![
                     (LEADER, FOLLOWER_1),
                     (FOLLOWER_1, LEADER),
                     (FOLLOWER_1, FOLLOWER_2),
                     (FOLLOWER_2, FOLLOWER_1),
                 ]),
-                Step::Load(parameters.hold),
-                Step::Remove(FOLLOWER_1),
+                Step::RunLoad(parameters.fault_duration),
+                Step::RemoveMember(FOLLOWER_1),
                 WRITES_SUCCEED,
-                Step::Heal,
-                Step::Load(parameters.hold),
+                Step::HealAll,
+                Step::RunLoad(parameters.fault_duration),
                 WRITES_SUCCEED,
                 Step::Rejoin(FOLLOWER_1),
-                Step::Ready,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -270,9 +272,9 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             vec![
-                Step::Roles,
-                Step::Wipe(FOLLOWER_1),
-                Step::Ready,
+                Step::AssignRoles,
+                Step::WipeDisk(FOLLOWER_1),
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -282,20 +284,20 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "the leader's clock jumps by an hour, ahead and back, and a follower's the other way; all nodes stay ready",
         servers: 3,
         steps: |parameters| {
-            let mut steps = vec![Step::Roles];
-            // `Clock` writes an offset to a file. A server reads that file only if this program has
-            // started the server, so restart all of them.
+            let mut steps = vec![Step::AssignRoles];
+            // `MoveClock` writes an offset to a file. A server reads that file only if this program
+            // has started the server, so restart all of them.
             for role in [FOLLOWER_1, FOLLOWER_2, LEADER] {
-                steps.extend([Step::Stop(role), Step::Start(vec![role]), Step::Ready]);
+                steps.extend([Step::Stop(role), Step::Start(vec![role]), Step::AwaitReady]);
             }
-            steps.push(Step::Roles);
+            steps.push(Step::AssignRoles);
             for seconds in [3600, -3600, 0] {
                 steps.extend([
-                    Step::Clock(LEADER, seconds),
-                    Step::Clock(FOLLOWER_1, -seconds),
-                    Step::NodesStay(parameters.hold.max(Duration::from_secs(12))),
+                    Step::MoveClock(LEADER, seconds),
+                    Step::MoveClock(FOLLOWER_1, -seconds),
+                    Step::ExpectNodesReady(parameters.fault_duration.max(Duration::from_secs(12))),
                     WRITES_SUCCEED,
-                    Step::Ready,
+                    Step::AwaitReady,
                 ]);
             }
             steps
@@ -308,16 +310,15 @@ pub const SCENARIOS: &[Scenario] = &[
         steps: |parameters| {
             let slow = Duration::from_millis(200);
             vec![
-                Step::Roles,
-                // `Loose` moves the data to a FUSE disk, whose syncs can be delayed.
-                Step::Loose(vec![FOLLOWER_1]),
-                Step::Slow(FOLLOWER_1, slow),
-                Step::Load(parameters.hold),
+                Step::AssignRoles,
+                Step::UseFuseDisks(vec![FOLLOWER_1]),
+                Step::DelaySyncs(FOLLOWER_1, slow),
+                Step::RunLoad(parameters.fault_duration),
                 WRITES_SUCCEED,
-                Step::Slow(FOLLOWER_1, Duration::ZERO),
-                Step::Loose(vec![LEADER]),
-                Step::Slow(LEADER, slow),
-                Step::Load(parameters.hold),
+                Step::DelaySyncs(FOLLOWER_1, Duration::ZERO),
+                Step::UseFuseDisks(vec![LEADER]),
+                Step::DelaySyncs(LEADER, slow),
+                Step::RunLoad(parameters.fault_duration),
                 WRITES_SUCCEED,
             ]
         },
@@ -328,14 +329,13 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             let round = [
-                Step::Written(40),
-                Step::PowerCut(ALL.to_vec()),
-                Step::Start(ALL.to_vec()),
-                Step::Ready,
+                Step::AwaitWrites(40),
+                Step::CutPowerLosingSome(ALL_SERVERS.to_vec()),
+                Step::Start(ALL_SERVERS.to_vec()),
+                Step::AwaitReady,
             ];
-            // `Loose` moves the data to FUSE disks, which can lose unsynced writes.
-            let begin = vec![Step::Roles, Step::Loose(ALL.to_vec())];
-            [begin, vec![round; parameters.power].concat()].concat()
+            let begin = vec![Step::AssignRoles, Step::UseFuseDisks(ALL_SERVERS.to_vec())];
+            [begin, vec![round; parameters.power_cuts].concat()].concat()
         },
     },
     Scenario {
@@ -344,22 +344,22 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             vec![
-                Step::Roles,
-                Step::Small(FOLLOWER_1),
-                Step::Small(FOLLOWER_2),
-                Step::Small(LEADER),
-                Step::Roles,
-                Step::Fill(LEADER),
-                Step::OtherLeader,
+                Step::AssignRoles,
+                Step::UseSmallDisk(FOLLOWER_1),
+                Step::UseSmallDisk(FOLLOWER_2),
+                Step::UseSmallDisk(LEADER),
+                Step::AssignRoles,
+                Step::FillDisk(LEADER),
+                Step::AwaitOtherLeader,
                 WRITES_SUCCEED,
-                Step::Fill(FOLLOWER_1),
-                Step::Fill(FOLLOWER_2),
-                Step::Refused,
-                Step::Free(LEADER),
-                Step::Free(FOLLOWER_1),
-                Step::Free(FOLLOWER_2),
+                Step::FillDisk(FOLLOWER_1),
+                Step::FillDisk(FOLLOWER_2),
+                Step::ExpectWritesRefused,
+                Step::FreeDisk(LEADER),
+                Step::FreeDisk(FOLLOWER_1),
+                Step::FreeDisk(FOLLOWER_2),
                 WRITES_SUCCEED,
-                Step::Ready,
+                Step::AwaitReady,
             ]
         },
     },
@@ -369,19 +369,19 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             vec![
-                Step::Roles,
-                Step::Small(FOLLOWER_1),
-                Step::Small(FOLLOWER_2),
-                Step::Roles,
-                Step::Fill(FOLLOWER_1),
+                Step::AssignRoles,
+                Step::UseSmallDisk(FOLLOWER_1),
+                Step::UseSmallDisk(FOLLOWER_2),
+                Step::AssignRoles,
+                Step::FillDisk(FOLLOWER_1),
                 WRITES_SUCCEED,
-                Step::Fill(FOLLOWER_2),
-                Step::Refused,
-                Step::Free(FOLLOWER_1),
+                Step::FillDisk(FOLLOWER_2),
+                Step::ExpectWritesRefused,
+                Step::FreeDisk(FOLLOWER_1),
                 WRITES_SUCCEED,
-                Step::Free(FOLLOWER_2),
+                Step::FreeDisk(FOLLOWER_2),
                 WRITES_SUCCEED,
-                Step::Ready,
+                Step::AwaitReady,
             ]
         },
     },
@@ -391,22 +391,22 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |parameters| {
             let round = vec![
-                Step::Roles,
-                Step::Cut(vec![
+                Step::AssignRoles,
+                Step::CutLinks(vec![
                     (LEADER, FOLLOWER_1),
                     (FOLLOWER_1, LEADER),
                     (FOLLOWER_2, FOLLOWER_1),
                     (FOLLOWER_1, FOLLOWER_2),
                 ]),
-                Step::Outgrow(FOLLOWER_1),
-                Step::Installing(FOLLOWER_1),
-                Step::OtherLeader,
+                Step::WriteUntilLogPurged(FOLLOWER_1),
+                Step::KillLeaderDuringSnapshot(FOLLOWER_1),
+                Step::AwaitOtherLeader,
                 WRITES_SUCCEED,
                 Step::Start(vec![LEADER]),
-                Step::Ready,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ];
-            vec![Step::InTime { round, tries: 5 }; parameters.kills.clamp(1, 10)]
+            vec![Step::RetryIfKillIsLate { round, tries: 5 }; parameters.kills.clamp(1, 10)]
         },
     },
     Scenario {
@@ -415,11 +415,11 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             vec![
-                Step::Roles,
-                Step::Backup,
-                Step::Written(100),
-                Step::Restore(FOLLOWER_1),
-                Step::Ready,
+                Step::AssignRoles,
+                Step::SaveBackup,
+                Step::AwaitWrites(100),
+                Step::RestoreBackup(FOLLOWER_1),
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -434,53 +434,54 @@ pub const SCENARIOS: &[Scenario] = &[
             // would each have a majority.
             let (candidate, voter) = (FOLLOWER_1, FOLLOWER_2);
             vec![
-                Step::Roles,
-                Step::Loose(vec![voter]),
-                Step::Roles,
+                Step::AssignRoles,
+                Step::UseFuseDisks(vec![voter]),
+                Step::AssignRoles,
                 WRITES_SUCCEED,
                 // Let the log of `voter` fall behind, so that only `candidate` can win an election.
-                Step::Cut(vec![(LEADER, voter)]),
-                Step::Load(Duration::from_millis(300)),
+                Step::CutLinks(vec![(LEADER, voter)]),
+                Step::RunLoad(Duration::from_millis(300)),
                 // Force an election. A sync takes 8 s, so `candidate` can win within 5 s only if
                 // `voter` responds before its vote is on the disk.
-                Step::Slow(voter, Duration::from_secs(8)),
-                Step::Cut(vec![(LEADER, candidate), (candidate, LEADER)]),
-                Step::Claims(candidate, Duration::from_secs(5)),
+                Step::DelaySyncs(voter, Duration::from_secs(8)),
+                Step::CutLinks(vec![(LEADER, candidate), (candidate, LEADER)]),
+                Step::AwaitLeaderClaim(candidate, Duration::from_secs(5)),
                 // Erase the unsynced vote, and restart `voter` connected only to the old leader.
-                Step::PowerLost(vec![voter]),
-                Step::Cut(vec![(candidate, voter), (voter, candidate)]),
-                Step::Mend(LEADER, voter),
-                Step::Slow(voter, Duration::ZERO),
+                Step::CutPowerLosingAll(vec![voter]),
+                Step::CutLinks(vec![(candidate, voter), (voter, candidate)]),
+                Step::HealPair(LEADER, voter),
+                Step::DelaySyncs(voter, Duration::ZERO),
                 Step::Start(vec![voter]),
                 // If there are two leaders now, the clients' operations will show it.
-                Step::Load(parameters.hold.max(Duration::from_secs(5))),
-                Step::Heal,
-                Step::Ready,
+                Step::RunLoad(parameters.fault_duration.max(Duration::from_secs(5))),
+                Step::HealAll,
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
     },
+    // A "loop" is a controller. Here it is the node controller of a leader that has been deposed.
     Scenario {
         name: "loop-deposed",
-        why: "the leader is partitioned until it considers the nodes dead, and reconnected while that write is pending: the write must fail",
+        why: "the leader is partitioned until it tries to mark the nodes as not ready, and reconnected while that write is pending: the write must fail",
         servers: 3,
         steps: |_| {
             vec![
                 // Let the nodes renew their Leases under this leader, so that the nodes' grace
                 // period counts from those renewals and not from the leader's election.
-                Step::Load(Duration::from_secs(15)),
-                Step::Roles,
-                Step::Cut(vec![
+                Step::RunLoad(Duration::from_secs(15)),
+                Step::AssignRoles,
+                Step::CutLinks(vec![
                     (LEADER, FOLLOWER_1),
                     (FOLLOWER_1, LEADER),
                     (LEADER, FOLLOWER_2),
                     (FOLLOWER_2, LEADER),
                 ]),
-                Step::Overdue(LEADER),
-                Step::OtherLeader,
-                Step::Heal,
-                Step::NodesStay(Duration::from_secs(8)),
-                Step::Ready,
+                Step::AwaitNotReadyWrite(LEADER),
+                Step::AwaitOtherLeader,
+                Step::HealAll,
+                Step::ExpectNodesReady(Duration::from_secs(8)),
+                Step::AwaitReady,
                 WRITES_SUCCEED,
             ]
         },
@@ -490,13 +491,13 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "each file of a stopped server gets flipped bits and is truncated: the damage is detected or harmless",
         servers: 3,
         steps: |parameters| {
-            let damage = |how| Step::Damage {
-                who: FOLLOWER_1,
-                how,
+            let damage = |kind| Step::DamageFiles {
+                role: FOLLOWER_1,
+                kind,
                 trials: parameters.damages,
             };
             vec![
-                Step::Roles,
+                Step::AssignRoles,
                 damage(DamageKind::Flip),
                 WRITES_SUCCEED,
                 damage(DamageKind::Truncate),
@@ -546,11 +547,11 @@ fn cut_round(mask: u8, parameters: &Parameters) -> Vec<Step> {
         .enumerate()
         .filter(|(bit, _)| mask & (1 << bit) != 0);
     vec![
-        Step::Roles,
-        Step::Cut(cut.map(|(_, link)| *link).collect()),
-        Step::Load(parameters.hold),
-        Step::Heal,
-        Step::Ready,
+        Step::AssignRoles,
+        Step::CutLinks(cut.map(|(_, link)| *link).collect()),
+        Step::RunLoad(parameters.fault_duration),
+        Step::HealAll,
+        Step::AwaitReady,
         WRITES_SUCCEED,
     ]
 }

@@ -22,7 +22,7 @@ impl ScenarioRun<'_> {
     /// Writes until the leader has purged entries that the partitioned follower `role` lacks. The
     /// follower then needs a snapshot to catch up.
     pub(super) async fn write_until_log_is_purged(&mut self, role: usize) -> anyhow::Result<()> {
-        let (name, leader) = (self.name(role)?, self.name(crate::scenario::LEADER)?);
+        let (name, leader) = (self.name_of(role)?, self.name_of(crate::scenario::LEADER)?);
         let last_index = self.clients[&name]
             .metric("caravel_raft_last_log_index")
             .await?;
@@ -56,10 +56,10 @@ impl ScenarioRun<'_> {
     /// Heals the partition, and kills the leader as soon as follower `role` begins to receive a
     /// snapshot. Sets `self.was_kill_late` if the snapshot was already installed by then.
     pub(super) async fn kill_leader_during_snapshot(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         // The leader may have changed while its log was being filled.
         self.reassign_roles(&name).await?;
-        let leader = self.name(crate::scenario::LEADER)?;
+        let leader = self.name_of(crate::scenario::LEADER)?;
         // Follow the transfer in the follower's log. Earlier transfers have left lines there, so
         // only a rise of a count is significant.
         let transfers_begun = |run: &Self| run.lab.count_log_lines(&name, "receiving a snapshot");
@@ -118,7 +118,7 @@ impl ScenarioRun<'_> {
         role: usize,
         within: Duration,
     ) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let end = Instant::now() + within;
         while Instant::now() < end {
             if self.lab.status().await?.leader() == Some(name.as_str()) {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 impl ScenarioRun<'_> {
     pub(super) async fn remove(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let id = self.voter_id(&name).await?;
         self.remove_member(id).await?;
         // Record the removal in the timeline of the run.
@@ -52,7 +52,7 @@ impl ScenarioRun<'_> {
     /// return under its old member ID. It either refuses to start or, if it still has a join token,
     /// joins as a new member.
     pub(super) async fn wipe(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let old = self.voter_id(&name).await?;
         let what = format!("killed {name} to empty its disk");
         let leader_lost = false;
@@ -116,7 +116,7 @@ impl ScenarioRun<'_> {
     /// Waits until a removed server has exited, and makes it join the cluster again with an empty
     /// disk.
     pub(super) async fn rejoin(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         self.wait_for_exit(&name).await?;
         self.lab.reset_with_token(&name).await?;
         self.lab.run("start", &[&name]).await?;

@@ -20,7 +20,7 @@ impl ScenarioRun<'_> {
     /// Waits until the partitioned leader has tried to mark a node as not ready and is waiting for
     /// a quorum. Meanwhile, all nodes must stay ready.
     pub(super) async fn wait_for_not_ready_write(&mut self, role: usize) -> anyhow::Result<()> {
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let client = self.clients[&name].clone();
         // `resourceVersion=0` reads the server's local copy, however stale it is.
         let leases = client
@@ -45,7 +45,7 @@ impl ScenarioRun<'_> {
 
     /// Checks for the given time that all nodes are ready, as seen by a server that has a quorum.
     pub(super) async fn check_nodes_stay_ready(&mut self, time: Duration) -> anyhow::Result<()> {
-        let follower = self.name(crate::scenario::FOLLOWER_1)?;
+        let follower = self.name_of(crate::scenario::FOLLOWER_1)?;
         let client = self.clients[&follower].clone();
         let end = Instant::now() + time;
         let mut nodes_checked = 0;

@@ -183,7 +183,7 @@ impl ScenarioRun<'_> {
     /// 5. Checks that the container has kept running throughout.
     pub(super) async fn restore(&mut self, role: usize) -> anyhow::Result<()> {
         let backup = self.backup.take().context("there is no backup")?;
-        let name = self.name(role)?;
+        let name = self.name_of(role)?;
         let others: Vec<String> = self
             .roles
             .iter()

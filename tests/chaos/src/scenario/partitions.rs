@@ -98,7 +98,7 @@ fn writes(cut: &[Link]) -> Writes {
 }
 
 /// Returns the scenario's steps. It tries at most `parameters.cuts` sets of cut links, and keeps
-/// each for the time `parameters.hold`.
+/// each for the time `parameters.fault_duration`.
 pub(super) fn rounds(parameters: &Parameters) -> Vec<Step> {
     let complete = partitions()
         .into_iter()
@@ -106,16 +106,21 @@ pub(super) fn rounds(parameters: &Parameters) -> Vec<Step> {
     let all = complete.chain(IRREGULAR.iter().map(cut_links)).collect();
     sample(all, parameters.cuts)
         .flat_map(|links| {
-            // `Load` lets the clients run, `Written` waits for acknowledged writes, and `Unwritten`
-            // checks that no write is acknowledged.
             let meanwhile = match writes(&links) {
-                Writes::Succeed => vec![Step::Load(parameters.hold), Step::Written(ENOUGH_WRITES)],
-                Writes::MaySucceed => vec![Step::Load(parameters.hold)],
-                Writes::Fail => vec![Step::Unwritten(parameters.hold)],
+                Writes::Succeed => vec![
+                    Step::RunLoad(parameters.fault_duration),
+                    Step::AwaitWrites(ENOUGH_WRITES),
+                ],
+                Writes::MaySucceed => vec![Step::RunLoad(parameters.fault_duration)],
+                Writes::Fail => vec![Step::ExpectNoWrites(parameters.fault_duration)],
             };
-            // `Roles` numbers the servers so that the current leader is `LEADER`.
-            let begin = vec![Step::Roles, Step::Cut(links)];
-            let end = vec![Step::Heal, Step::Ready, Step::Written(ENOUGH_WRITES)];
+            // `AssignRoles` numbers the servers so that the current leader is `LEADER`.
+            let begin = vec![Step::AssignRoles, Step::CutLinks(links)];
+            let end = vec![
+                Step::HealAll,
+                Step::AwaitReady,
+                Step::AwaitWrites(ENOUGH_WRITES),
+            ];
             [begin, meanwhile, end].concat()
         })
         .collect()

@@ -9,8 +9,8 @@ fn every_combination_of_cuts_occurs_once() {
         kills: 1,
         cuts: 63,
         pause: Duration::ZERO,
-        hold: Duration::ZERO,
-        power: 1,
+        fault_duration: Duration::ZERO,
+        power_cuts: 1,
         damages: 1,
     };
     let cuts_scenario = SCENARIOS
@@ -21,7 +21,7 @@ fn every_combination_of_cuts_occurs_once() {
     let cuts: std::collections::BTreeSet<Vec<(usize, usize)>> = steps
         .into_iter()
         .filter_map(|step| match step {
-            Step::Cut(links) => Some(links),
+            Step::CutLinks(links) => Some(links),
             _ => None,
         })
         .collect();
