@@ -79,13 +79,13 @@ pub struct Model {
     /// The newest revision that any client has seen in a response.
     pub newest_reported: u64,
     /// The number of applied membership changes.
-    pub memberships: u64,
+    pub membership_changes: u64,
     /// The number of writes that were skipped because they were planned in another epoch.
     pub writes_of_other_epoch: u64,
     /// The number of times that the level was raised.
-    pub raises: u64,
+    pub level_raises: u64,
     /// The number of applied splices.
-    pub splices: u64,
+    pub spliced_updates: u64,
 }
 
 /// Hashes a sequence of byte strings.
@@ -170,7 +170,7 @@ impl Model {
             None => Ok(true),
             Some(known) if known == boot_id => Ok(false),
             Some(known) => Err(format!(
-                "election safety: node {} leads in term {} in its life {boot_id}, and did in its life {known}",
+                "election safety: node {} leads in term {} in its boot {boot_id}, and did in its boot {known}",
                 epoch.1, epoch.0
             )),
         }
@@ -200,12 +200,12 @@ impl Model {
         let (entry_epoch, _) = entry_id(id);
         match payload {
             Payload::Blank => {}
-            Payload::Membership(_) => self.memberships += 1,
+            Payload::Membership(_) => self.membership_changes += 1,
             Payload::Normal(Command::Raise(raise)) => {
                 // A raise has no effect in another epoch, and never lowers the level.
                 if (raise.epoch.term, raise.epoch.node) == entry_epoch && raise.to > self.level {
                     self.level = raise.to;
-                    self.raises += 1;
+                    self.level_raises += 1;
                 }
             }
             Payload::Normal(Command::Batch(Batch(proposals))) => {
@@ -244,7 +244,7 @@ impl Model {
 
     /// Returns the object that results from applying `splice` to the object at `key`.
     fn apply_splice(&mut self, id: &LogId, key: &Key, splice: &Splice) -> Result<Encoded, String> {
-        self.splices += 1;
+        self.spliced_updates += 1;
         if self.level < Level::SPLICES {
             return Err(format!("a splice at {id}, and the level is {}", self.level));
         }

@@ -268,7 +268,7 @@ fn a_splice_is_valid_only_after_the_level_is_raised() {
     model
         .apply(&log_id(FIRST_EPOCH, 4), &splice_entry())
         .unwrap();
-    assert_eq!(model.raises, 1);
+    assert_eq!(model.level_raises, 1);
     assert_eq!(model.revision(), 3);
     model.record_acknowledged(3, &key("a"), "v3").unwrap();
 }

@@ -270,7 +270,7 @@ fn begin_fault(
             lasts,
         } => {
             if let Some(id) = choose(hits_leader, random) {
-                partition(world, &[id], &world.all());
+                partition(world, &[id], &world.all_ids());
                 effects.spawn(heal_after(task_world, lasts));
             }
         }
@@ -284,7 +284,7 @@ fn begin_fault(
         }
         Fault::Lag { lasts } => {
             if let Some(id) = pick_random(random, &followers) {
-                partition(world, &[id], &world.all());
+                partition(world, &[id], &world.all_ids());
                 effects.spawn(heal_after(task_world, lasts));
             }
         }
@@ -300,7 +300,7 @@ fn begin_fault(
             }
         }
         Fault::Split { lasts } => {
-            let all = world.all();
+            let all = world.all_ids();
             let few: Vec<u64> = all
                 .iter()
                 .copied()
@@ -367,13 +367,13 @@ fn begin_fault(
             }
         }
         Fault::Replace => {
-            let gone = pick_random(random, &world.all());
+            let gone = pick_random(random, &world.all_ids());
             effects.spawn(replace_member(task_world, Some(*next_id), gone));
             *next_id += 1;
         }
         // A cluster of five or more loses a machine, and a smaller one gains a machine.
         Fault::Resize => {
-            let all = world.all();
+            let all = world.all_ids();
             if all.len() >= 5 {
                 let gone = pick_random(random, &all);
                 effects.spawn(replace_member(task_world, None, gone));
@@ -398,7 +398,7 @@ fn partition(world: &World, few: &[u64], all: &[u64]) {
 
 /// Sets the round-trip time of the links of either one random machine or all machines.
 fn add_latency(world: &World, random: &mut StdRng, round_trip: Duration) {
-    let mut distant = world.all();
+    let mut distant = world.all_ids();
     if random.random_bool(0.5) {
         distant = Vec::from_iter(pick_random(random, &distant));
     }
@@ -439,7 +439,7 @@ async fn restart_crashed_after(world: World, down: Duration) {
     sleep(down).await;
     world.crash_failed_disks();
     let running = world.running();
-    for id in world.all() {
+    for id in world.all_ids() {
         if !running.contains(&id) {
             world.start(id).await;
         }
@@ -530,7 +530,7 @@ async fn end_all_faults(world: &World) {
     world.network().distant.clear();
     world.network().heal();
     world.network().link_quality = LinkQuality::NORMAL;
-    for id in world.all() {
+    for id in world.all_ids() {
         world.disk_health(id).lock().slow = 0;
     }
     restart_crashed_after(world.clone(), Duration::ZERO).await;

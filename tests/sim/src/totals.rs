@@ -70,7 +70,7 @@ totals! {
     /// Updates that were logged as a delta to the old object.
     spliced_updates,
     /// Unflushed disk writes that were lost in crashes.
-    dropped_flushes,
+    lost_disk_writes,
     messages,
     /// Lost messages.
     lost,

@@ -52,13 +52,13 @@ struct Inner {
 #[derive(Default)]
 struct Machine {
     disk: Disk,
-    /// Rises at each start, and so tells the current process from one that has crashed.
+    /// Counts the starts, and so distinguishes the current process from one that has crashed.
     boot_id: u64,
     replica: Option<Store>,
     /// Whether a replica is opening the disk. Like sled's lock, it excludes a second replica.
     opening: bool,
     health: Arc<Mutex<DiskHealth>>,
-    checked: Checked,
+    checked: CheckProgress,
     /// The newest vote that the replica has granted, which must survive a crash.
     granted: Option<Vote>,
     /// The last entry that the replica has acknowledged, with the vote of the leader that sent it.
@@ -75,11 +75,10 @@ pub struct DiskHealth {
 
 /// How far a replica's log has been compared with the model.
 #[derive(Default)]
-struct Checked {
+struct CheckProgress {
     last: Option<LogId>,
     applied: Option<LogId>,
-    /// The first log index that has not been compared.
-    next: u64,
+    first_unchecked_index: u64,
 }
 
 impl World {
@@ -151,14 +150,16 @@ impl World {
         self.0.failed.subscribe()
     }
 
-    /// Returns the run's statistics, including those that the model and the machines keep.
+    /// Adds up the counters of the run, the model and the machines. [`Totals`] explains each one.
     pub fn totals(&self) -> Totals {
         let mut totals = self.0.totals.lock().clone();
         let model = self.model();
         totals.elections = model.elections();
-        totals.membership_changes = model.memberships;
-        totals.level_raises = model.raises;
-        totals.spliced_updates = model.splices;
+        totals.membership_changes = model.membership_changes;
+        // The *level* is the version of the log entry formats. A *spliced* update is a delta.
+        totals.level_raises = model.level_raises;
+        totals.spliced_updates = model.spliced_updates;
+        // These are the writes of controllers ("loops") whose leader had been deposed.
         totals.loop_writes_deposed += model.writes_of_other_epoch;
         drop(model);
         totals.seconds = self.now().as_secs();
@@ -172,7 +173,7 @@ impl World {
     }
 
     /// The IDs of all machines, including those that are down.
-    pub fn all(&self) -> Vec<u64> {
+    pub fn all_ids(&self) -> Vec<u64> {
         self.0.machines.lock().keys().copied().collect()
     }
 
@@ -226,7 +227,7 @@ impl World {
             }
             machine.opening = true;
             machine.boot_id += 1;
-            machine.checked = Checked::default();
+            machine.checked = CheckProgress::default();
             (
                 machine.disk.clone(),
                 machine.health.clone(),
@@ -252,7 +253,7 @@ impl World {
         };
         let position = store.log_position();
         self.trace(format_args!(
-            "{id} starts life {boot_id} with vote {} last {} applied {}",
+            "{id} starts boot {boot_id} with vote {} last {} applied {}",
             or_dash(position.vote.as_ref()),
             or_dash(position.last.as_ref()),
             or_dash(position.applied.as_ref()),
@@ -287,17 +288,17 @@ impl World {
         };
         machine.disk.kill();
         let unflushed = machine.disk.unflushed();
-        let keep = self.0.disk_random.lock().random_range(0..=unflushed);
-        let lost = machine.disk.restore(keep);
+        let surviving = self.0.disk_random.lock().random_range(0..=unflushed);
+        let lost_writes = machine.disk.restore(surviving);
         drop(machines);
         self.network().leave(id);
         self.count(|totals| {
             totals.crashes += 1;
             totals.settled += store.status().settled;
-            totals.dropped_flushes += lost as u64;
+            totals.lost_disk_writes += lost_writes as u64;
         });
         self.trace(format_args!(
-            "{id} loses power, and {lost} of {unflushed} unflushed writes"
+            "{id} loses power, and {lost_writes} of {unflushed} unflushed writes"
         ));
         // The old process can no longer reach its disk or the network.
         tokio::spawn(async move { store.shutdown().await });
@@ -311,7 +312,6 @@ impl World {
         }
     }
 
-    /// Removes a machine for good.
     pub fn decommission(&self, id: u64) {
         self.crash(id);
         let machine = self.0.machines.lock().remove(&id);
@@ -389,7 +389,7 @@ impl World {
         let Some(machine) = machines.get_mut(&id) else {
             return;
         };
-        // It is new if it goes to a newer leader, or covers more of the same leader's log.
+        // An acknowledgement is new if it goes to a newer leader, or covers more of the same log.
         let is_new = machine.acknowledged.is_none_or(|(leader_vote, known)| {
             leader_vote < vote || (leader_vote == vote && known.index < last.index)
         });
@@ -421,7 +421,7 @@ impl World {
         let mut model = self.model();
         // The model learns new entries from a log, so replicas that got only a snapshot go last.
         let mut ordered = Vec::from_iter(machines.iter_mut());
-        ordered.sort_by_cached_key(|(_, machine)| machine.has_skipped(model.next_index()));
+        ordered.sort_by_cached_key(|(_, machine)| machine.is_applied_unlogged(model.next_index()));
         let mut lines = Vec::new();
         for (&id, machine) in ordered {
             let Some(store) = machine.alive().cloned() else {
@@ -448,14 +448,14 @@ impl World {
 
     /// Traces each replica's position in the log, to help with debugging a failure.
     pub fn trace_positions(&self) {
-        for id in self.all() {
+        for id in self.all_ids() {
             let Some((store, boot_id)) = self.store(id) else {
                 self.trace(format_args!("{id} is down"));
                 continue;
             };
             let (position, status) = (store.log_position(), store.status());
             self.trace(format_args!(
-                "{id} in life {boot_id}: vote {} last {} applied {} leader {:?} voters {:?}",
+                "{id} in boot {boot_id}: vote {} last {} applied {} leader {:?} voters {:?}",
                 or_dash(position.vote.as_ref()),
                 or_dash(position.last.as_ref()),
                 or_dash(position.applied.as_ref()),
@@ -491,8 +491,8 @@ impl Machine {
         self.replica.as_ref().filter(|_| !self.disk.is_dead())
     }
 
-    /// Whether the replica has applied the entry at `index` but lacks it, as after a snapshot.
-    fn has_skipped(&self, index: u64) -> bool {
+    /// Whether the entry at `index` is applied, but is not in the log, as after a snapshot.
+    fn is_applied_unlogged(&self, index: u64) -> bool {
         let Some(store) = self.alive() else {
             return false;
         };
@@ -536,7 +536,7 @@ fn check_log(
     id: u64,
     store: &Store,
     position: &LogPosition,
-    checked: &mut Checked,
+    checked: &mut CheckProgress,
     model: &mut Model,
 ) -> Result<(), String> {
     if position.last == checked.last && position.applied == checked.applied {
@@ -547,19 +547,19 @@ fn check_log(
     let has_grown = position.last.map(|last| last.index) > checked.last.map(|last| last.index);
     if !has_grown {
         let last_applied = checked.applied.map_or(0, |applied| applied.index);
-        checked.next = checked.next.min(last_applied);
+        checked.first_unchecked_index = checked.first_unchecked_index.min(last_applied);
     }
     // Start one entry earlier, to learn the first new entry's predecessor.
-    let entries = store.entries(checked.next.saturating_sub(1));
+    let entries = store.entries(checked.first_unchecked_index.saturating_sub(1));
     let mut previous = None;
     for (at, payload) in &entries {
-        if at.index >= checked.next {
+        if at.index >= checked.first_unchecked_index {
             model.check_logged(id, previous, at, payload)?;
         }
         previous = Some(at);
     }
     checked.last = position.last;
-    checked.next = position.last.map_or(0, |last| last.index + 1);
+    checked.first_unchecked_index = position.last.map_or(0, |last| last.index + 1);
     Ok(())
 }
 
@@ -588,7 +588,7 @@ fn check_state(
         .fold(0_u64, u64::wrapping_add);
     let Revision(revision) = snapshot.revision();
     model.check_state(id, &applied, revision, digest)?;
-    // The level is the version of the log entry formats. The model knows only its latest value.
+    // The model knows only the latest level, which is the version of the log entry formats.
     let is_at_latest_entry = applied.index + 1 == model.next_index();
     if is_at_latest_entry && store.level() != model.level() {
         let (actual, expected) = (store.level(), model.level());

@@ -144,11 +144,11 @@ async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) 
         add_latency(world, random, MAX_ROUND_TRIP);
     }
     let cut_probability = random.random_range(0.2..0.8);
-    for from in world.all() {
+    for from in world.all_ids() {
         if !majority.contains(&from) && random.random_bool(0.2) {
             world.crash(from);
         }
-        for to in world.all() {
+        for to in world.all_ids() {
             if !(majority.contains(&from) && majority.contains(&to))
                 && random.random_bool(cut_probability)
             {

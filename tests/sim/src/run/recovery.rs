@@ -49,13 +49,13 @@ pub(super) async fn roll_back(
     voters.shuffle(random);
     let victim = voters.pop()?;
     let lagging = &voters[..voters.len() / 2];
-    let mut up_to_date = world.all();
+    let mut up_to_date = world.all_ids();
     up_to_date.retain(|id| *id != victim && !lagging.contains(id));
     world.trace(format_args!(
         "fault: {victim} is rolled back while {lagging:?} lag"
     ));
     let copy = world.disk(victim)?.copy();
-    partition(world, lagging, &world.all());
+    partition(world, lagging, &world.all_ids());
     // With 300 writes, the leader trims its log, and the victim will need a snapshot.
     let writes = if random.random_bool(0.2) { 300 } else { 3 };
     for _ in 0..writes {
@@ -74,7 +74,7 @@ pub(super) async fn roll_back(
         ..LinkQuality::NORMAL
     };
     world.network().heal();
-    partition(world, &up_to_date, &world.all());
+    partition(world, &up_to_date, &world.all_ids());
     world.start(victim).await;
     sleep(Duration::from_millis(random.random_range(0..1_000))).await;
     world.network().heal();
@@ -97,7 +97,7 @@ pub(super) async fn reset(world: &World, write_counter: &mut u32) -> anyhow::Res
     let expected = objects(&leader);
     let log_position = leader.log_position();
     let applied = log_position.applied;
-    let all = world.all();
+    let all = world.all_ids();
     let follower = all
         .iter()
         .find(|id| world.last_acknowledged(**id) >= applied);

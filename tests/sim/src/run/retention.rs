@@ -133,7 +133,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
         match fault {
             0 => hang_disk(world.clone(), sick, lasts).await,
             1 => slow_link(world.clone(), sick, INSUFFICIENT_RATE, lasts).await,
-            _ => partition(world, &[sick], &world.all()),
+            _ => partition(world, &[sick], &world.all_ids()),
         }
     };
     let writes = async {
