@@ -30,7 +30,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A node's outage of this length, such as a restart of its daemon, must not stop its pods.
 const BRIEF_OUTAGE: Duration = Duration::from_secs(6);
 /// A fault counts as a possible cause of an expired Lease for this long after it has ended.
-const AFTERMATH: Duration = Duration::from_secs(25);
+const RECENT: Duration = Duration::from_secs(25);
 
 #[derive(Default)]
 pub struct Fencing {
@@ -40,11 +40,11 @@ pub struct Fencing {
     quorum_lost_at: Option<Duration>,
     /// The databases that must fail over, each with its node and the time at which the node went
     /// down.
-    stranded: BTreeMap<String, (u64, Duration)>,
+    pending_failovers: BTreeMap<String, (u64, Duration)>,
     /// The node on which each database committed at the previous check.
-    last_nodes: BTreeMap<String, u64>,
+    last_commit_nodes: BTreeMap<String, u64>,
     /// For each database, the last time at which something kept its failover from progressing.
-    blocked_at: BTreeMap<String, Duration>,
+    last_blocked_at: BTreeMap<String, Duration>,
 }
 
 struct Outage {
@@ -126,45 +126,46 @@ impl Fencing {
 
     /// Checks that the database `app` commits on another node in time, if its node is down.
     pub fn check_failover(&mut self, state: &State, app: &str) -> anyhow::Result<()> {
-        let down = Vec::from_iter(self.outages.iter().filter_map(|outage| match outage.host {
-            HostId::Node(node) if outage.end.is_none() => Some(node),
-            _ => None,
-        }));
+        let down_nodes =
+            Vec::from_iter(self.outages.iter().filter_map(|outage| match outage.host {
+                HostId::Node(node) if outage.end.is_none() => Some(node),
+                _ => None,
+            }));
         let commit_node = state.databases[app].recent_commit_node();
-        // A failover begins when the node on which the database last committed goes down.
-        let last_node = self.last_nodes.remove(app);
-        if let Some(node) = last_node
-            && down.contains(&node)
+        let live_commit_node = commit_node.filter(|node| !down_nodes.contains(node));
+        // A failover begins when the node on which the database last committed goes down. The entry
+        // is removed, and is set again only for a node that is up, so a failover begins only once.
+        if let Some(node) = self.last_commit_nodes.remove(app)
+            && down_nodes.contains(&node)
             && has_active_pod_on(state, app, node)
         {
-            self.stranded.insert(app.to_owned(), (node, now()));
+            self.pending_failovers.insert(app.to_owned(), (node, now()));
         }
-        let live_commit_node = commit_node.filter(|node| !down.contains(node));
         if let Some(node) = live_commit_node {
-            self.last_nodes.insert(app.to_owned(), node);
+            self.last_commit_nodes.insert(app.to_owned(), node);
         }
-        let Some(&(node, down_since)) = self.stranded.get(app) else {
+        let Some(&(node, down_since)) = self.pending_failovers.get(app) else {
             return Ok(());
         };
         // The failover is no longer required if the database commits again, if its node is back, or
         // if fencing does not apply to it.
         if live_commit_node.is_some()
-            || !down.contains(&node)
+            || !down_nodes.contains(&node)
             || !is_failover_guaranteed(state, app, node)
         {
-            self.stranded.remove(app);
+            self.pending_failovers.remove(app);
             return Ok(());
         }
         // Record whether the failover is blocked now: by an election, a second failed node, a lost
         // quorum, or a replacement pod that could not start.
-        let blocked_at = self.blocked_at.entry(app.to_owned()).or_default();
+        let blocked_at = self.last_blocked_at.entry(app.to_owned()).or_default();
         let is_electing = self.outages.iter().any(|outage| {
             matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION_TIMEOUT
         });
         if is_electing
-            || down.len() > 1
+            || down_nodes.len() > 1
             || self.quorum_lost_at == Some(now())
-            || !can_run(&state.objects, app)
+            || !can_start_replacement(&state.objects, app)
         {
             *blocked_at = now();
         }
@@ -173,8 +174,9 @@ impl Fencing {
             .max(down_since);
         // Allow the blocked time twice, because a controller that has failed for 10 s may back off
         // for another 10 s before it retries.
+        let back_off = unblocked_at - down_since;
         ensure!(
-            now() <= unblocked_at + (unblocked_at - down_since) + FAILOVER_TIMEOUT,
+            now() <= unblocked_at + back_off + FAILOVER_TIMEOUT,
             "{app} commits nowhere else, {:?} after node-{node} went down",
             now() - down_since
         );
@@ -198,7 +200,7 @@ fn end_of_scenario_obstacles(state: &State, failed_node: u64) -> Duration {
 }
 
 fn is_recent(at: Duration) -> bool {
-    now() <= at + AFTERMATH
+    now() <= at + RECENT
 }
 
 /// Whether the database runs on `node` in a pod that is not being stopped. A stopping pod's
@@ -215,14 +217,14 @@ fn has_active_pod_on(state: &State, app: &str, node: u64) -> bool {
 /// have opted out since, and the Node must still exist, because its Lease is deleted with it.
 fn is_failover_guaranteed(state: &State, app: &str, node: u64) -> bool {
     let mut pods = state.objects.of_app("Pod", app);
-    apps::is_fenced(app)
+    apps::manifest_opts_in_to_fencing(app)
         && state.objects.get("Node", &node::name(node)).is_some()
         && !pods.any(|pod| state.opted_out.contains(pod.uid()))
 }
 
 /// Whether a replacement pod could start: the quota has room, another node is untainted, and the
 /// workload is not deleted, paused or using a broken image.
-fn can_run(objects: &Objects, app: &str) -> bool {
+fn can_start_replacement(objects: &Objects, app: &str) -> bool {
     let has_room = objects.list("ResourceQuota").all(|quota| {
         let limit = text(&quota["spec"]["hard"]["pods"]).parse();
         limit.is_ok_and(|limit: usize| objects.list("Pod").count() < limit)
@@ -244,9 +246,10 @@ fn can_run(objects: &Objects, app: &str) -> bool {
 /// pod, or when the leader is deleting the pod because the node's Lease has expired.
 pub fn check_opted_in(state: &State, pod: &str) -> anyhow::Result<()> {
     let object = state.objects.get("Pod", pod);
+    // The pod may have been deleted or have opted out since, so its app's manifest counts too.
     ensure!(
         object.is_some_and(|pod| apps::opts_in_to_fencing(pod))
-            || apps::is_fenced(apps::of_pod(pod)),
+            || apps::manifest_opts_in_to_fencing(apps::of_pod(pod)),
         "{pod} is fenced, and did not opt in"
     );
     Ok(())
@@ -258,6 +261,7 @@ pub fn check_write(state: &State, change: &Change) -> anyhow::Result<()> {
     let deleter = state.deleters.get(pod.uid());
     let is_fenced = pod.condition("DisruptionTarget")["reason"] == "DeletionByFencing"
         || deleter.is_some_and(|deleter| deleter == "fencing-controller");
+    // `state` no longer has a pod that this change deletes, so check the changed object first.
     if is_fenced && !apps::opts_in_to_fencing(pod) {
         check_opted_in(state, pod.name())?;
     }

@@ -52,7 +52,7 @@ pub fn of_pod(name: &str) -> &str {
     name.split_once('-').map_or(name, |(app, _)| app)
 }
 
-pub fn is_fenced(app: &str) -> bool {
+pub fn manifest_opts_in_to_fencing(app: &str) -> bool {
     manifests(app).any(|object| opts_in_to_fencing(&object["spec"]["template"]))
 }
 

@@ -88,7 +88,7 @@ impl Generator {
                 })
             }
             // The user turns fencing off for a while.
-            5 if apps::is_fenced(app) => {
+            5 if apps::manifest_opts_in_to_fencing(app) => {
                 let app = app.to_owned();
                 Step::User(Operation::OptOut { app, seconds })
             }
