@@ -314,11 +314,13 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// Whether the index has every blob of a snapshot.
+    /// Whether a snapshot can be read, and the index has every blob of it.
     pub fn has_all_blobs(&self, id: &str) -> Result<bool, JobError> {
+        // An intact copy in the node's cache would hide a corrupt snapshot in the repository.
+        let args = ["stats", "--no-lock", "--no-cache", "--mode=raw-data", id];
         // restic exits with 0 even if it cannot load the snapshot, so its output is checked.
         let mut was_loaded = false;
-        let result = self.run_reading(&["stats", "--no-lock", "--mode=raw-data", id], |line| {
+        let result = self.run_reading(&args, |line| {
             was_loaded |= line.split_whitespace().eq(["Snapshots", "processed:", "1"]);
         });
         match result {

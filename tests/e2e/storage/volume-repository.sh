@@ -42,6 +42,14 @@ for program in "${restics[@]}"; do
   restores "$first" "$backup"
   ok "the node's cache does not hide a corrupt index"
 
+  unreadable=$backup
+  corrupt "$RESTIC_REPOSITORY/snapshots/$unreadable"*
+  back_up
+  [[ $backup != "$unreadable" ]] || die "the corrupt backup counts as current: $said"
+  restores "$backup"
+  rm "$RESTIC_REPOSITORY/snapshots/$unreadable"*
+  ok "an unchanged volume is saved again if the snapshot of its backup is corrupt"
+
   # The repairs have left two copies of the data, and either would hide damage to the other.
   "$programs/restic" --no-cache prune --quiet --max-unused 0
   pack=$(largest data)
