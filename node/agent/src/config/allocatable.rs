@@ -21,6 +21,10 @@ pub enum ReservationError {
     Quantity,
     #[error("system-reserved leaves no {0} for pods on this machine")]
     Exhausted(&'static str),
+    #[error(
+        "system-reserved with the threshold of eviction-hard leaves no memory for pods on this machine"
+    )]
+    ExhaustedByEviction,
 }
 
 /// One entry of `system-reserved`, parsed from `RESOURCE=QUANTITY`.
@@ -132,13 +136,16 @@ impl SystemReserved {
         let allocatable = self.allocatable(machine, eviction);
         for (resource, left) in [
             (CPU, allocatable.cpu_milli),
-            (MEMORY, allocatable.memory.min(self.memory_limit(machine))),
+            (MEMORY, self.memory_limit(machine)),
             (STORAGE, allocatable.storage),
             (PIDS, self.pid_limit(machine).unwrap_or_default()),
         ] {
             if left == 0 && self.0.contains_key(resource) {
                 return Err(ReservationError::Exhausted(resource));
             }
+        }
+        if allocatable.memory == 0 && self.has_memory() {
+            return Err(ReservationError::ExhaustedByEviction);
         }
         Ok(())
     }
@@ -196,7 +203,8 @@ mod tests {
                 Ok(([2000, 4096, 8000, 4096], Some(4000))),
             ),
             ("cpu=500", Err(ReservationError::Exhausted(CPU))),
-            ("memory=4000Mi", Err(ReservationError::Exhausted(MEMORY))),
+            ("memory=4Gi", Err(ReservationError::Exhausted(MEMORY))),
+            ("memory=4000Mi", Err(ReservationError::ExhaustedByEviction)),
             ("pid=7Ei", Err(ReservationError::Exhausted(PIDS))),
             ("memory=-1", Err(ReservationError::Quantity)),
             ("memory=10%", Err(ReservationError::Quantity)),
