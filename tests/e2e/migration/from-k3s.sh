@@ -36,21 +36,23 @@ ok 'the check lists what moves, and a blocker changes nothing'
 
 printed() { sed -n "/run this on each $1/{n;s/^ *caravel //p;q}" "$work/server-1.log"; } # ROLE: the arguments for the other machines
 abandon() { # HOST ARGUMENT...: kills the command once it waits for another server
+  : > "$work/$1.log"
   # shellcheck disable=SC2016
-  inside "$1" sh -c 'echo $$ > /run/migrate.pid; exec caravel "$@" --yes' - "${@:2}" &> "$work/$1.log" &
+  inside "$1" sh -c 'echo $$ > /run/migrate.pid; exec caravel "$@" --yes' - "${@:2}" &>> "$work/$1.log" &
+  local command=$!
   eventually 120 grep '] Waiting for the' "$work/$1.log"
   inside "$1" xargs --arg-file /run/migrate.pid kill -KILL
-  wait $! || true
+  wait "$command" || true
 }
 abandon server-1 migrate
 read -ra arguments <<< "$(printed 'other server')"
 abandon server-2 "${arguments[@]}"
-logged revert inside server-2 caravel migrate revert --yes
+logged revert inside server-2 timeout 120 caravel migrate revert --yes
 abandon server-2 migrate
 shows 'cancelled on another server' inside server-1 timeout 60 caravel migrate --yes
 # An interrupted import leaves this directory.
 inside server-1 mkdir -p /var/lib/caravel/server/db.committed
-for host in server-{1,2}; do logged revert inside "$host" caravel migrate revert --yes; done
+for host in server-{1,2}; do logged revert inside "$host" timeout 120 caravel migrate revert --yes; done
 inside server-1 test ! -e /var/lib/caravel/server/db.committed
 gives '' kubectl get validatingadmissionpolicies --output name
 ok 'a migration that has not begun to export is cancelled on any server, and its first server cannot resume it'
