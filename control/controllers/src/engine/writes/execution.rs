@@ -27,6 +27,9 @@ const BATCH_SIZE: usize = 32;
 const MAX_CREATE_BATCH: usize = 128;
 /// The maximum batch size during a turn.
 const BATCH_SIZE_IN_TURN: usize = 4;
+/// The number of a batch's writes that start in one poll. A write is admitted, validated and
+/// encoded before it first waits, which can take milliseconds even for a small object.
+const WRITES_PER_POLL: usize = 2;
 /// A batch is closed once its objects take this much memory.
 const BATCH_BYTES: usize = 2 << 20;
 /// The timeout of one write. It is longer than an admission webhook's timeout, so that the
@@ -222,8 +225,15 @@ impl Execution<'_> {
 
     /// Builds the next batch of at most `size` actions, and applies them concurrently.
     async fn apply_batch(&self, rest: &mut vec::IntoIter<Action>, size: usize) -> Vec<WriteResult> {
-        let actions = take_batch(rest, size).into_iter();
-        join_all(actions.map(|action| self.apply_one(action))).await
+        let actions = take_batch(rest, size).into_iter().enumerate();
+        let writes = actions.map(|(index, action)| async move {
+            // The starts are staggered, so that the worker's other tasks run between them.
+            for _ in 0..index / WRITES_PER_POLL {
+                tokio::task::yield_now().await;
+            }
+            self.apply_one(action).await
+        });
+        join_all(writes).await
     }
 
     /// Applies one action, and emits the Event that its [`WriteEvents`] describe for success or
@@ -522,6 +532,29 @@ mod tests {
             execution.plan(vec![create("large")], turn_ends).await
         });
         assert_eq!(plan.await.unwrap().revision, Revision(1));
+    }
+
+    #[tokio::test]
+    async fn one_poll_starts_only_a_few_writes_of_a_batch() {
+        let (store, executor) = cluster(&[] as &[&str]).await;
+        let execution = Execution {
+            executor: &*executor,
+            epoch: store.leadership().borrow().unwrap(),
+            identity: "test",
+            events: &mpsc::channel(64).0,
+        };
+        let actions = (0..127).map(|at| create(&format!("m{at}")));
+        let mut plan = Box::pin(execution.plan(actions.collect(), None));
+        let started = || executor.log.lock().len();
+        std::future::poll_fn(|context| {
+            let before = started();
+            let poll = plan.as_mut().poll(context);
+            // The end of one batch and the start of the next can share a poll.
+            assert!(started() - before <= 2 * WRITES_PER_POLL);
+            poll
+        })
+        .await;
+        assert_eq!(started(), 127);
     }
 
     #[tokio::test]
