@@ -34,6 +34,7 @@ IGNORED = [
     Rule("stored-timers", r"(Pod|HorizontalPodAutoscaler)/.*\.caravel.io/(TaintEvictionScheduled.\w+|scaling-history): .* <> -"),
     Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetCreated <> ReplicaSetUpdated|ReplicaSetUpdated <> NewReplicaSetCreated)"),
     Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetAvailable|ReplicaSetUpdated| <> ){3}", situations.is_between_recreations),
+    Rule("hidden-traffic-policy", r"Service/.* spec.internalTrafficPolicy: - <> \w+", situations.is_external_name),
     Rule("terminating-revision", r"ControllerRevision/.* exists: - <> yes|StatefulSet/.* status.(current|updated)\w+: .*", situations.has_terminating_set),
     Rule("refused-ready-pod", r"Job/.* status.ready: 1 <> 0", situations.has_protected_pod),
     Rule("autoscaler-generation", r"HorizontalPodAutoscaler/.* status(\S*observedGeneration: current|.conditions.ScalingLimited.observedGeneration: behind) <> -"),

@@ -26,6 +26,11 @@ def is_suspended(situation: Situation, name: str) -> bool:
     return bool(job and job["spec"]["suspend"])
 
 
+def is_external_name(situation: Situation, name: str) -> bool:
+    service = situation.reference.get("Service", name)
+    return bool(service and service["spec"]["type"] == "ExternalName")
+
+
 def counts_deleted_pods(situation: Situation, name: str) -> bool:
     """The step deleted the Job, and only Kubernetes has counted more failures since."""
     before, ours = situation.before.get("Job", name), situation.subject.get("Job", name)
