@@ -56,6 +56,10 @@ ACCEPTED = [
     Rule("stuck-stateful-pod", DELETED + "yes <> -", situations.is_stuck_on_old_template, "Pod/.* exists|StatefulSet/.* status"),
     Rule("claim-retention", r"PersistentVolumeClaim/.* metadata.ownerReferences: .*", situations.follows_policy_early),
     Rule(
+        "owned-claim", r"Pod/\S+ \[deleting,\w+,(Succeeded|Failed)\].* exists: - <> yes", situations.waits_for_its_claim,
+        "(ControllerRevision|PersistentVolumeClaim|StatefulSet)/.* exists: - <> yes",
+    ),
+    Rule(
         "demand-above-target", r"StatefulSet/.* spec.replicas: .*", situations.holds_size_above_target,
         "Pod/.* exists|(StatefulSet|HorizontalPodAutoscaler)/.* status",
     ),

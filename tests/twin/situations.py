@@ -31,6 +31,15 @@ def is_external_name(situation: Situation, name: str) -> bool:
     return bool(service and service["spec"]["type"] == "ExternalName")
 
 
+def waits_for_its_claim(situation: Situation, name: str) -> bool:
+    """The reference's pod is deleted in the foreground, and owns a terminating claim."""
+    pod = situation.reference.get("Pod", name)
+    if not pod or "foregroundDeletion" not in pod["metadata"].get("finalizers", []):
+        return False
+    claims = [claim for claim in situation.reference.select("PersistentVolumeClaim/") if is_deleting(claim)]
+    return any((owner["kind"], owner["name"]) == ("Pod", name) for claim in claims for owner in claim["metadata"].get("ownerReferences", []))
+
+
 def counts_deleted_pods(situation: Situation, name: str) -> bool:
     """The step deleted the Job, and only Kubernetes has counted more failures since."""
     before, ours = situation.before.get("Job", name), situation.subject.get("Job", name)
