@@ -16,7 +16,11 @@ mkdir "$work"/{path,lower,scratch}
 ln -s "$(command -v nft)" "$work/path/nft"
 report=$(node env PATH="$work/path" "$CARAVEL" check) || die "$report"
 has "$report" 'runs in /var/lib/caravel/node'
+has "$report" 'no other program has one'
 lab stop node-1 > /dev/null
+hold_port='import socket, subprocess, sys; held = socket.create_server(("", 10250)); subprocess.run(sys.argv[1:])'
+shows 'another program has TCP/10250' node python3 -c "$hold_port" "$CARAVEL" check
+ok "the check reports another program on the port of a stopped daemon"
 layers=/var/lib/caravel/node/containers
 node mount -t tmpfs scratch "$work/scratch"
 node mkdir "$work"/scratch/{u,w}

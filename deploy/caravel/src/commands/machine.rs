@@ -7,5 +7,6 @@ pub mod data_directory;
 pub mod image;
 pub mod install;
 pub mod migrate;
+mod processes;
 pub mod uninstall;
 pub mod upgrade;

@@ -6,6 +6,7 @@
 
 use crate::cli::daemon::cni::CniArgs;
 use crate::cli::{Command, NodeSettings};
+use crate::commands::machine::processes::daemons;
 use caravel_bootstrap::joining::{self, Identity};
 use caravel_lab::process::Process;
 use caravel_net::{Cidrs, Port, nth};
@@ -143,25 +144,30 @@ fn check_ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     let is_running = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
-    // Each row has a port, its setting, and the Caravel process that may be listening on it. An
-    // open port is a conflict only if that process is not running.
+    let (has_dns, has_balancer) = (is_running("dns"), is_running("balancer"));
+    // The node daemon has no PID file, and only root can find it. For other users, the API load
+    // balancer stands in for it, although the balancer outlives a daemon that has failed.
+    let has_node = if nix::unistd::geteuid().is_root() {
+        !daemons(&["node", "up"]).is_empty()
+    } else {
+        has_balancer
+    };
+    // Each row has a port, its setting, and whether the Caravel process that listens on it runs.
     let wanted = [
-        (Port::udp(node.dns.dns_port), "dns-port", "dns"),
-        (Port::tcp(node.dns.dns_port), "dns-port", "dns"),
+        (Port::udp(node.dns.dns_port), "dns-port", has_dns),
+        (Port::tcp(node.dns.dns_port), "dns-port", has_dns),
         (
             Port::tcp(node.dns.dns_metrics_port),
             "dns-metrics-port",
-            "dns",
+            has_dns,
         ),
-        (Port::tcp(node.balancer_port), "balancer-port", "balancer"),
-        // The node daemon listens on this port, but has no PID file. The API load balancer is the
-        // first process that the daemon starts. So if the balancer runs, the port counts as ours.
-        (Port::tcp(node.kubelet_port), "kubelet-port", "balancer"),
+        (Port::tcp(node.balancer_port), "balancer-port", has_balancer),
+        (Port::tcp(node.kubelet_port), "kubelet-port", has_node),
     ];
     let mut taken_ports: Vec<String> = Vec::new();
     let mut settings_to_change: Vec<&str> = Vec::new();
-    for (port, setting, process) in wanted {
-        if open_ports.contains(&port) && !is_running(process) {
+    for (port, setting, is_ours) in wanted {
+        if open_ports.contains(&port) && !is_ours {
             taken_ports.push(port.to_string());
             settings_to_change.push(setting);
         }
