@@ -11,8 +11,7 @@ bench_small() {
   sectors() { sync -f "$work/card" && awk '{ print $7 }' "/sys/block/$device/stat"; }
   if lab_up && kubectl run idle --image=busybox:1.36 --command -- sleep 3600 > /dev/null &&
     kubectl wait --for=condition=Ready pod/idle --timeout=60s > /dev/null; then
-    # The objects of a new cluster reach the disk up to 135 s late (ADR 97). They are written once, so they must not count as a rate.
-    sleep $((SETTLE > 140 ? SETTLE : 140))
+    sleep "$SETTLE"
     before=$(sectors)
     sleep "$WINDOW"
     written=$(($(sectors) - before))
