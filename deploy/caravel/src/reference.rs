@@ -4,7 +4,8 @@
 //! The page has one section for each top-level command, with a table row for each argument. It
 //! avoids repeating equal rows in three ways:
 //!
-//! 1. `shared_flags` moves the flags that many commands have to the table "Shared flags".
+//! 1. `shared_flags` moves the flags that many commands have to the table "Shared flags", unless
+//!    they belong to `server` or `node`.
 //! 2. `link_to_daemon` replaces the flags that a command has in common with `server` or `node`
 //!    by a link to the daemon's section.
 //! 3. `grouped` merges the equal rows of a section's subcommands, and a last column names them.
@@ -184,20 +185,20 @@ fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
     format!("| Argument | Type | Default | Description |{title}\n|---|---|---|---|{rule}\n{rows}")
 }
 
-/// If the table rows in `own` include several of `daemon`'s flags, removes those rows, and returns
-/// a phrase that links to the daemon's section instead.
-fn link_to_daemon(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
-    let (common, lacking): (Vec<&Arg>, Vec<&Arg>) = daemon
-        .get_arguments()
-        .partition(|arg| own.contains(&row(arg, ShowVariable::Always)));
-    if common.len() < 2 {
+/// `own` holds the table rows of `leaf` that are not yet described elsewhere. If they include
+/// several of `daemon`'s flags, removes those rows, and returns a phrase that links to the daemon's
+/// section instead.
+fn link_to_daemon(leaf: &Command, own: &mut Vec<String>, daemon: &Command) -> Option<String> {
+    let daemon_rows = rows(daemon);
+    if own.iter().filter(|line| daemon_rows.contains(line)).count() < 2 {
         return None;
     }
-    own.retain(|line| {
-        common
-            .iter()
-            .all(|arg| row(arg, ShowVariable::Always) != *line)
-    });
+    own.retain(|line| !daemon_rows.contains(line));
+    // The phrase must also hold for the flags that the other daemon's link has removed from `own`.
+    let leaf_rows = rows(leaf);
+    let (common, lacking): (Vec<&Arg>, Vec<&Arg>) = daemon
+        .get_arguments()
+        .partition(|arg| leaf_rows.contains(&row(arg, ShowVariable::Always)));
     let names = |args: &[&Arg]| Vec::from_iter(args.iter().map(|arg| usage(arg)));
     let (common, lacking) = (names(&common), names(&lacking));
     let link = format!("[caravel {0}](#caravel-{0})", daemon.get_name());
@@ -219,7 +220,7 @@ fn link_to_daemon(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
 fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> String {
     let heading = format!("## caravel {}", command.get_name());
     let mut parts = vec![heading, sentence(command.get_about())];
-    // A daemon lists all its flags, even the shared ones. Other sections link to them.
+    // A daemon lists all its flags. Other sections link to them.
     if daemons.iter().any(|daemon| std::ptr::eq(*daemon, command)) {
         let all_flags = command
             .get_arguments()
@@ -247,7 +248,7 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
         let mut own = rows(leaf);
         own.retain(|line| !shared.contains(&line));
         for daemon in daemons {
-            links.extend(link_to_daemon(&mut own, daemon).map(|link| (name.clone(), link)));
+            links.extend(link_to_daemon(leaf, &mut own, daemon).map(|link| (name.clone(), link)));
         }
         lines.extend(own.into_iter().map(|line| (name.clone(), line)));
     }
@@ -275,8 +276,8 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
 }
 
 /// Returns the table row of each flag that at least `SHARED_BY` top-level commands have, with the
-/// names of those commands.
-fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
+/// names of those commands. The flags of `daemons` are left out, because their sections list them.
+fn shared_flags(top: &[&Command], daemons: [&Command; 2]) -> Vec<(String, Vec<String>)> {
     let mut uses = Vec::new();
     for command in top {
         let (name, leaves) = (command.get_name(), leaves(command));
@@ -296,7 +297,8 @@ fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
         }
     }
     let mut flags = grouped(uses.into_iter());
-    flags.retain(|(_, used_by)| used_by.len() >= SHARED_BY);
+    let daemon_rows = daemons.map(rows).concat();
+    flags.retain(|(line, used_by)| used_by.len() >= SHARED_BY && !daemon_rows.contains(line));
     flags
 }
 
@@ -310,7 +312,7 @@ fn generated() -> String {
     let index = top
         .iter()
         .map(|command| format!("[{0}](#caravel-{0})", command.get_name()));
-    let shared = shared_flags(&top);
+    let shared = shared_flags(&top, daemons);
     let global = cli
         .get_arguments()
         .map(|arg| format!("{} all |", row(arg, ShowVariable::IfUnusual)));
@@ -340,6 +342,19 @@ fn the_page_is_up_to_date() {
             tables == generated(),
             "docs/reference/cli.md is outdated. In the top directory, run: {REGENERATE}"
         ),
+    }
+}
+
+#[test]
+fn a_flag_of_both_daemons_is_not_an_exception_for_a_command_that_takes_it() {
+    let page = generated();
+    let exceptions = Vec::from_iter(
+        page.lines()
+            .filter_map(|line| line.split_once("), except ")),
+    );
+    assert!(!exceptions.is_empty(), "`up` lacks some flags of `node`");
+    for (command, flags) in exceptions {
+        assert!(!flags.contains("`--pod-network`"), "{command}: {flags}");
     }
 }
 
