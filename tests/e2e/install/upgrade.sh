@@ -17,7 +17,7 @@ same() { # WHAT: the objects are those that the release had
   python3 -B whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
 }
 # The main path opens what the latest release stored.
-releases=(0.5.0.tar.xz) disks=(0.5.0/machines.tar.xz)
+releases=(0.6.0.tar.xz) disks=(0.6.0/machines.tar.xz)
 if is_long_run; then releases=(*.tar.xz) disks=(*/machines.tar.xz); fi
 # Beside the rest, since a node mostly waits.
 (for machines in "${disks[@]}"; do ./open-node "$machines"; done) &
