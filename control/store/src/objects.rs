@@ -8,4 +8,5 @@ pub mod snapshot;
 pub mod state;
 pub mod stubs;
 pub mod txn;
+pub(crate) mod urgency;
 pub mod usage;

@@ -29,6 +29,7 @@ use crate::disk::repair::Received;
 use crate::objects::snapshot::Snapshot;
 use crate::objects::state::Image;
 use crate::objects::txn::{CommitError, Committed, Conflict, Epoch, Excess, Txn};
+use crate::objects::urgency::Urgency;
 use crate::raft::Proposal;
 use crate::raft::detector::Detector;
 use crate::raft::log::LogStore;
@@ -215,7 +216,7 @@ impl Store {
 
     async fn propose(&self, epoch: Option<Epoch>, txn: Txn) -> Result<Committed, CommitError> {
         txn.check_limits()?;
-        self.refuse_if_disk_is_full()?;
+        self.refuse_if_disk_is_full(&txn)?;
         let txn = self.with_updates_as_deltas(txn);
         // The transaction carries data that its writer has already parsed. That data is freed on
         // return, even if the log entry is never applied.
@@ -234,9 +235,12 @@ impl Store {
 
     /// Only the leader refuses a write because of a full disk. A follower leaves that decision to
     /// the leader.
-    fn refuse_if_disk_is_full(&self) -> Result<(), CommitError> {
+    fn refuse_if_disk_is_full(&self, txn: &Txn) -> Result<(), CommitError> {
         let Inner { alarm, raft, .. } = &*self.inner;
-        if let Some(why) = alarm.as_ref().and_then(|alarm| alarm.refusal(raft))
+        let urgency = || Urgency::of(txn, self.snapshot().state());
+        if let Some(why) = alarm
+            .as_ref()
+            .and_then(|alarm| alarm.refusal(raft, urgency))
             && raft.metrics().borrow_watched().state == ServerState::Leader
         {
             return Err(CommitError::Full(why));
@@ -295,7 +299,9 @@ impl Store {
     /// free space.
     pub fn takes_writes(&self) -> bool {
         let Inner { alarm, raft, .. } = &*self.inner;
-        let full = alarm.as_ref().and_then(|alarm| alarm.refusal(raft));
+        let full = alarm
+            .as_ref()
+            .and_then(|alarm| alarm.refusal(raft, || Urgency::Ordinary));
         *self.inner.contact.borrow() && full.is_none()
     }
 
@@ -363,15 +369,16 @@ impl Store {
     /// Returns the handler to which a transport passes other replicas' requests.
     pub fn peer(&self) -> crate::Peer {
         let inner = &*self.inner;
-        crate::Peer::new(
-            inner.raft.clone(),
-            inner.detector.clone(),
-            inner.alarm.clone(),
-            inner.halt.clone(),
-            inner.rollback_guard.clone(),
-            inner.log.tail.clone(),
-            inner.installation.clone(),
-        )
+        crate::Peer {
+            raft: inner.raft.clone(),
+            detector: inner.detector.clone(),
+            alarm: inner.alarm.clone(),
+            halt: inner.halt.clone(),
+            guard: inner.rollback_guard.clone(),
+            tail: inner.log.tail.clone(),
+            installation: inner.installation.clone(),
+            shared: inner.shared.clone(),
+        }
     }
 
     /// Returns the head and the pieces of a backup, which includes every write that was

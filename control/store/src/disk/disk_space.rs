@@ -2,16 +2,16 @@
 //!
 //! sled cannot continue after ENOSPC, so the thread that writes to the disk keeps a *reserve* of
 //! preallocated blocks beyond the ends of the database's files (see `Backend::check_space`). While the
-//! reserve cannot be refilled, a leader refuses new writes and says why, and writes in flight use
-//! the rest of the reserve. Once the reserve is almost used up, nothing is written, and writers
-//! wait. Reads need no disk. Writes resume when space is freed.
+//! reserve cannot be refilled, a leader refuses ordinary writes and says why. Writes in flight use
+//! the rest of the reserve, and so do deletions, according to their [`Urgency`]. Once the reserve is
+//! almost used up, nothing is written, and writers wait. Reads need no disk. Writes resume when
+//! space is freed.
 //!
 //! A follower reports a full disk in its responses. If the servers with free space are not a
-//! quorum, the leader refuses writes too, because they could not be committed.
+//! quorum, the leader accepts only deletions, because other writes would use up their reserves.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use openraft::Raft;
@@ -19,6 +19,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 
+use crate::objects::urgency::Urgency;
 use crate::raft::TypeConfig;
 use crate::raft::transport::Transport;
 
@@ -32,15 +33,31 @@ pub(crate) const SPARE: u64 = 8 << 20;
 /// Nothing is written once less than this is left of the reserve. This amount must hold one batch
 /// of writes, with sled's overhead.
 const MIN_RESERVE: u64 = 8 << 20;
+/// This much of the reserve is kept from deletions, so that the server can still restart and be elected.
+const KEPT_FROM_DELETIONS: u64 = 12 << 20;
+/// This much of the reserve is kept from the updates that follow deletions.
+const KEPT_FROM_FOLLOW_UPS: u64 = 20 << 20;
 
 /// Whether a disk has space for more writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskSpace {
     Enough,
-    /// Writes in flight fit, but new ones should be refused.
-    Little,
+    /// Writes in flight fit. New ones need at least this urgency.
+    Little(Urgency),
+    /// Writes in flight fit, but all new ones should be refused.
+    Exhausted,
     /// Nothing may be written.
     None,
+}
+
+impl DiskSpace {
+    fn admits(self, urgency: impl FnOnce() -> Urgency) -> bool {
+        match self {
+            DiskSpace::Enough => true,
+            DiskSpace::Little(needed) => urgency() >= needed,
+            DiskSpace::Exhausted | DiskSpace::None => false,
+        }
+    }
 }
 
 /// Estimated bytes of the records that a store needs.
@@ -68,8 +85,12 @@ pub(crate) fn classify(left: u64, has_free_space: bool) -> DiskSpace {
         DiskSpace::None
     } else if has_free_space {
         DiskSpace::Enough
+    } else if left >= KEPT_FROM_FOLLOW_UPS {
+        DiskSpace::Little(Urgency::FollowUp)
+    } else if left >= KEPT_FROM_DELETIONS {
+        DiskSpace::Little(Urgency::Deletion)
     } else {
-        DiskSpace::Little
+        DiskSpace::Exhausted
     }
 }
 
@@ -92,7 +113,7 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
         all => ("disks of servers", format!("{} are", all.join(" and "))),
     };
     Some(format!(
-        "the {disks_of} {ids_and_verb} full: there is no majority of servers with free space. Writes are refused until there is; \
+        "the {disks_of} {ids_and_verb} full: there is no majority of servers with free space. Only deletions are accepted until there is; \
          remove files there or enlarge those disks, and the servers recover automatically",
     ))
 }
@@ -102,8 +123,8 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
 pub(crate) struct DiskFullAlarm(Arc<Shared>);
 
 struct Shared {
-    /// Whether this replica's disk is full or nearly full.
-    is_full: AtomicBool,
+    /// The space on this replica's disk at the last check.
+    space: Mutex<DiskSpace>,
     usage: Mutex<DiskUsage>,
     dir: PathBuf,
     /// The transport, which knows the replicas that have reported a full disk.
@@ -113,7 +134,7 @@ struct Shared {
 impl DiskFullAlarm {
     pub fn new(dir: PathBuf) -> Self {
         DiskFullAlarm(Arc::new(Shared {
-            is_full: AtomicBool::new(false),
+            space: Mutex::new(DiskSpace::Enough),
             usage: Mutex::default(),
             dir,
             transport: OnceLock::new(),
@@ -126,34 +147,47 @@ impl DiskFullAlarm {
         let _ = self.0.transport.set(transport);
     }
 
-    /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free
+    /// Returns why a leader must refuse a write: its own disk is full, or the voters with free
     /// space are not a quorum. A peer may have reported a full disk before this replica became the
-    /// leader. That report counts until the next heartbeat replaces it.
+    /// leader. That report counts until the next heartbeat replaces it. `urgency` is called only if
+    /// a disk is full.
     pub fn refusal(
         &self,
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
+        urgency: impl Fn() -> Urgency,
     ) -> Option<String> {
-        self.message().or_else(|| {
-            let full = self.0.transport.get()?.replicas_with_full_disk();
-            if full.is_empty() {
-                return None;
-            }
-            let metrics = raft.metrics();
-            let membership = metrics.borrow_watched().membership_config.clone();
-            without_majority(membership.voter_ids(), &full)
-        })
+        let own_space = *self.0.space.lock();
+        if !own_space.admits(&urgency) {
+            return self.message();
+        }
+        // The own reserve limits what is written, and the followers' reserves drain at the same rate.
+        if own_space != DiskSpace::Enough {
+            return None;
+        }
+        let full = self.0.transport.get()?.replicas_with_full_disk();
+        if full.is_empty() {
+            return None;
+        }
+        let metrics = raft.metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        without_majority(membership.voter_ids(), &full).filter(|_| urgency() < Urgency::Deletion)
     }
 
     /// Returns the error message for clients while this replica's disk is full or nearly full.
     pub fn message(&self) -> Option<String> {
-        self.0.is_full.load(Ordering::Relaxed).then(|| {
-            format!(
-                "the disk of this server is full: there is no room in {} for {} MiB more. Writes are refused until there is; \
-                 remove files from that disk or enlarge it, and the server recovers automatically",
-                self.0.dir.display(),
-                RESERVE >> 20
-            )
-        })
+        let remedy = match *self.0.space.lock() {
+            DiskSpace::Enough => return None,
+            DiskSpace::Little(_) => {
+                "Only deletions are accepted until there is; delete pods and their claims,"
+            }
+            DiskSpace::Exhausted | DiskSpace::None => "Writes are refused until there is;",
+        };
+        Some(format!(
+            "the disk of this server is full: there is no room in {} for {} MiB more. {remedy} \
+             remove files from that disk or enlarge it, and the server recovers automatically",
+            self.0.dir.display(),
+            RESERVE >> 20
+        ))
     }
 
     pub fn usage(&self) -> DiskUsage {
@@ -166,13 +200,13 @@ impl DiskFullAlarm {
 
     pub fn set(&self, room: DiskSpace) {
         let is_full = room != DiskSpace::Enough;
-        let was_full = self.0.is_full.swap(is_full, Ordering::Relaxed);
+        let was_full = std::mem::replace(&mut *self.0.space.lock(), room) != DiskSpace::Enough;
         if was_full == is_full {
             return;
         }
         let dir = self.0.dir.display();
         if is_full {
-            tracing::error!(%dir, ?room, "the disk is full: writes are refused until space is freed");
+            tracing::error!(%dir, ?room, "the disk is full: writes other than deletions are refused until space is freed");
         } else {
             tracing::info!(%dir, "the disk has free space again");
         }
@@ -188,8 +222,17 @@ mod tests {
         for (left, has_free_space, expected) in [
             (RESERVE, true, DiskSpace::Enough),
             (REFILL_BELOW, true, DiskSpace::Enough),
-            (REFILL_BELOW - 1, false, DiskSpace::Little),
-            (MIN_RESERVE, false, DiskSpace::Little),
+            (
+                KEPT_FROM_FOLLOW_UPS,
+                false,
+                DiskSpace::Little(Urgency::FollowUp),
+            ),
+            (
+                KEPT_FROM_DELETIONS,
+                false,
+                DiskSpace::Little(Urgency::Deletion),
+            ),
+            (MIN_RESERVE, false, DiskSpace::Exhausted),
             (MIN_RESERVE - 1, false, DiskSpace::None),
             (0, false, DiskSpace::None),
         ] {
@@ -230,7 +273,7 @@ mod tests {
     fn the_alarm_names_the_directory() {
         let alarm = DiskFullAlarm::new("/data".into());
         assert_eq!(alarm.message(), None);
-        alarm.set(DiskSpace::Little);
+        alarm.set(DiskSpace::Exhausted);
         assert!(alarm.message().is_some_and(|text| text.contains("/data")));
         alarm.set(DiskSpace::Enough);
         assert_eq!(alarm.message(), None);

@@ -26,9 +26,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::disk_space::DiskFullAlarm;
 use crate::objects::state::Image;
+use crate::objects::urgency::Urgency;
 use crate::raft::detector::Detector;
 use crate::raft::log::{Tail, is_consecutive};
-use crate::raft::machine::Raft;
+use crate::raft::machine::{Raft, SharedState};
 use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{AppendResponse, ForwardError, Target};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig, Vote};
@@ -54,39 +55,20 @@ pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, 
 /// Handles the RPCs that other replicas send to this one.
 #[derive(Clone)]
 pub struct Peer {
-    raft: Raft,
+    pub(crate) raft: Raft,
     /// The failure detector, which decides whether the leader and a quorum are alive.
-    detector: Arc<Detector>,
-    alarm: Option<DiskFullAlarm>,
+    pub(crate) detector: Arc<Detector>,
+    pub(crate) alarm: Option<DiskFullAlarm>,
     /// Stops this replica with a reason, which `Store::failure` then returns.
-    halt: Halt,
-    guard: Arc<RollbackGuard>,
+    pub(crate) halt: Halt,
+    pub(crate) guard: Arc<RollbackGuard>,
     /// The in-memory part of the log.
-    tail: Arc<Mutex<Tail>>,
-    installation: Installation,
+    pub(crate) tail: Arc<Mutex<Tail>>,
+    pub(crate) installation: Installation,
+    pub(crate) shared: Arc<SharedState>,
 }
 
 impl Peer {
-    pub(crate) fn new(
-        raft: Raft,
-        detector: Arc<Detector>,
-        alarm: Option<DiskFullAlarm>,
-        halt: Halt,
-        guard: Arc<RollbackGuard>,
-        tail: Arc<Mutex<Tail>>,
-        installation: Installation,
-    ) -> Self {
-        Peer {
-            raft,
-            detector,
-            alarm,
-            halt,
-            guard,
-            tail,
-            installation,
-        }
-    }
-
     /// Stops this replica because its leader sent a message that this release cannot decode. The
     /// replica must not continue without that message.
     pub fn stop_for_undecodable_message(&self, why: &dyn std::fmt::Display) {
@@ -330,8 +312,13 @@ impl Peer {
     /// the writes had no effect, and `ForwardError::Unknown` means that they may have been
     /// committed.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
+        let urgency = || {
+            let state = self.shared.state.read().clone();
+            let each = batch.0.iter().map(|one| Urgency::of(&one.txn, &state));
+            each.min().unwrap_or(Urgency::Ordinary)
+        };
         if let Some(alarm) = &self.alarm
-            && let Some(why) = alarm.refusal(&self.raft)
+            && let Some(why) = alarm.refusal(&self.raft, urgency)
         {
             return Err(ForwardError::Full(why));
         }

@@ -26,6 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::objects::txn::{CommitError, Committed, Epoch};
+use crate::objects::urgency::Urgency;
 use crate::raft::detector::Detector;
 use crate::raft::machine::{Raft, SharedState};
 use crate::raft::transport::{ForwardError, Target, Transport};
@@ -188,9 +189,28 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
         match result {
             // The writes had no effect, and a leader may be elected before the deadline.
             Err(CommitError::NoQuorum) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            // The leader refuses an entry as a whole, but may accept its more urgent writes alone.
+            Err(CommitError::Full(why)) => {
+                pending = refuse_least_urgent(pending, &route.shared, why);
+                if pending.is_empty() {
+                    return;
+                }
+            }
             result => return send_outcomes(pending, result),
         }
     }
+}
+
+/// Returns the error `Full` to the callers of the least urgent writes. Returns the other writes.
+fn refuse_least_urgent(entry: Vec<Waiting>, shared: &SharedState, why: String) -> Vec<Waiting> {
+    let state = shared.state.read().clone();
+    let urgency = |waiting: &Waiting| Urgency::of(&waiting.proposal.txn, &state);
+    let least = entry.iter().map(urgency).min();
+    let (refused, others) = entry
+        .into_iter()
+        .partition(|waiting| Some(urgency(waiting)) == least);
+    send_outcomes(refused, Err(CommitError::Full(why)));
+    others
 }
 
 /// Sends each waiting writer its own outcome, or the error of the whole entry.

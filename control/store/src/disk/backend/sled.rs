@@ -36,6 +36,7 @@ pub(crate) use spawn::remove_unused;
 use state::Generation;
 use tree::Tree;
 
+mod ballast;
 #[cfg(test)]
 mod barrier_tests;
 mod defragment;
@@ -91,6 +92,8 @@ pub(crate) struct SledBackend {
 impl SledBackend {
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         make_dir(dir)?;
+        // Without a ballast, sled reports a lack of space itself.
+        _ = ballast::release_if_needed(dir);
         let disk = Disk::open(dir, cache_bytes)?;
         let (log_tree, meta) = (disk.open_tree("log")?, disk.open_tree("meta")?);
         let log = catch_panic(|| Log::open(log_tree, dir, JOURNAL_SIZE))?;
@@ -430,6 +433,8 @@ impl Backend for SledBackend {
                 })
             });
             self.space = spaces.max().unwrap_or(DiskSpace::Enough);
+            // The reserves come first. The next check retries a ballast that did not fit.
+            _ = ballast::refill(&self.dir);
             if self.space != DiskSpace::Enough && self.defragmentation.is_some() {
                 self.abandon_defragmentation(&io::ErrorKind::StorageFull.into());
             }
