@@ -14,12 +14,13 @@
 //! rejects the servers of the old cluster. Its revisions continue far above the backup's, so that
 //! every client lists again.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use caravel_api::{Encoded, Key, Revision};
+use caravel_api::{Encoded, Key, KeyRange, Revision};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -108,14 +109,13 @@ pub enum BackupError {
 }
 
 /// Returns a backup file of `image` in pieces: the header, each chunk, and the end. The store may
-/// keep changing meanwhile, and no later write is included. `keys` is the key ring's directory.
+/// keep changing meanwhile, and no later write is included.
 pub(crate) fn pieces(
     image: Image,
     head: &BackupHead,
-    keys: &Path,
-) -> Result<impl Iterator<Item = Bytes> + Send + use<>, KeyError> {
-    let create_if_missing = false;
-    let encryptor = Encryptor::new(KeyRing::open(keys, create_if_missing)?);
+    keys: KeyRing,
+) -> impl Iterator<Item = Bytes> + Send + use<> {
+    let encryptor = Encryptor::new(keys);
     let chunks = image
         .frames()
         .enumerate()
@@ -123,7 +123,7 @@ pub(crate) fn pieces(
     let mut header_and_chunks = std::iter::once(encode_header(head)).chain(chunks);
     let mut checksum = Sha256::new();
     let mut has_ended = false;
-    Ok(std::iter::from_fn(move || {
+    std::iter::from_fn(move || {
         if has_ended {
             return None;
         }
@@ -133,7 +133,7 @@ pub(crate) fn pieces(
         };
         checksum.update(&piece);
         Some(piece)
-    }))
+    })
 }
 
 /// Encodes the magic and the header.
@@ -183,6 +183,8 @@ pub struct Backup<'a> {
     pub first_revision: Option<u64>,
     /// The object keys whose objects a restore returns in [`Restored`].
     pub capture: Vec<Key>,
+    /// The objects that a restore writes in place of the backup's. `None` leaves an object out.
+    pub overrides: BTreeMap<Key, Option<Arc<Entry>>>,
     /// The version of the log entry formats that the backup's cluster had reached.
     level: Level,
     source: Source<'a>,
@@ -202,6 +204,7 @@ impl<'a> Backup<'a> {
             min_generation: 0,
             first_revision: None,
             capture: Vec::new(),
+            overrides: BTreeMap::new(),
             level,
             source,
         }
@@ -248,9 +251,21 @@ impl<'a> Backup<'a> {
     ///
     /// # Errors
     /// See [`BackupError`].
-    pub fn read_to_end(mut self) -> Result<(), BackupError> {
-        while self.next_objects()?.is_some() {}
-        Ok(())
+    pub fn read_to_end(self) -> Result<(), BackupError> {
+        self.select(&[]).map(drop)
+    }
+
+    /// As [`Backup::read_to_end`], and returns the objects in `ranges`.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn select(mut self, ranges: &[KeyRange]) -> Result<BTreeMap<Key, Arc<Entry>>, BackupError> {
+        let mut selected = BTreeMap::new();
+        while let Some(mut objects) = self.next_objects()? {
+            objects.retain(|entry| ranges.iter().any(|range| range.contains(&entry.key)));
+            selected.extend(objects.into_iter().map(|entry| (entry.key.clone(), entry)));
+        }
+        Ok(selected)
     }
 }
 
@@ -288,7 +303,6 @@ mod tests {
     use crate::store::Store;
     use crate::store::config::StoreConfig;
     use crate::watch::WatchError;
-    use caravel_api::KeyRange;
 
     const OBJECTS: usize = 60;
     /// The creation time of the tests' backups.
@@ -452,7 +466,8 @@ mod tests {
         state.load(Arc::new(Entry::new(key, Revision(1 << 62), &object)));
         head.objects += 1;
         let config = StoreConfig::single(dir.path().join("again"), dir.path().join("keys"));
-        let pieces = pieces(Image(Arc::new(state)), &head, &config.keys_dir).unwrap();
+        let keys = KeyRing::open(&config.keys_dir, false).unwrap();
+        let pieces = pieces(Image(Arc::new(state)), &head, keys);
         let bytes = Vec::from_iter(pieces.flatten());
         let backup = || read(&bytes[..], &config.keys_dir).unwrap();
         backup().read_to_end().unwrap();

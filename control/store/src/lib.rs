@@ -60,6 +60,6 @@ pub use replication::wire;
 pub use simulation::links::Links;
 pub use store::config::{BackendKind, Limits, Reclaim, StoreConfig, Timing, WriteBehind};
 pub use store::latency;
-pub use store::{BackupRefused, NoQuorum, Status, Store, TooNew};
+pub use store::{NoQuorum, Status, Store, TooNew};
 pub use watch::event::{Event, EventKind, frame};
 pub use watch::{Gone, RingLimits, Watch, WatchError, WatchFilter, WatchItem};

@@ -23,6 +23,7 @@ use crate::disk::encryption::Encryptor;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::Latency;
 use crate::disk::io::{IoHandle, Job};
+use crate::disk::keys::KeyRing;
 use crate::disk::open::{OpenError, open};
 use crate::disk::record::Identity;
 use crate::disk::repair::Received;
@@ -62,15 +63,6 @@ pub use status::Status;
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(10);
 /// The bytes that each transaction in flight counts in addition to its size in the log.
 const TXN_OVERHEAD_BYTES: usize = 64;
-
-/// Why no backup could be made.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupRefused {
-    #[error(transparent)]
-    NoQuorum(#[from] NoQuorum),
-    #[error(transparent)]
-    Keys(#[from] crate::disk::keys::KeyError),
-}
 
 /// One replica of the cluster's state. It is cheap to clone, and stops when the last clone is
 /// dropped.
@@ -388,7 +380,7 @@ impl Store {
         &self,
         created: u64,
         scheduled_by: Option<u64>,
-    ) -> Result<(BackupHead, impl Iterator<Item = Bytes> + Send + use<>), BackupRefused> {
+    ) -> Result<(BackupHead, impl Iterator<Item = Bytes> + Send + use<>), NoQuorum> {
         let snapshot = self.fresh_snapshot().await?;
         let state = snapshot.shared();
         let head = BackupHead {
@@ -398,7 +390,10 @@ impl Store {
             created,
             scheduled_by,
         };
-        let pieces = backup::pieces(Image(state), &head, &self.inner.config.keys_dir)?;
+        // The key in memory is used, because its file may have been damaged or replaced.
+        let (keys, current) = self.keys();
+        let key = KeyRing::of(current, keys[&current]);
+        let pieces = backup::pieces(Image(state), &head, key);
         Ok((head, pieces))
     }
 

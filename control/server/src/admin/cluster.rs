@@ -32,7 +32,7 @@ use caravel_rpc::cluster::v1::{
     TransferLeadershipRequest, TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
-use caravel_store::{BackupRefused, Store, Target};
+use caravel_store::{Store, Target};
 use diagnosis::Doctor;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
@@ -330,10 +330,7 @@ impl Cluster for ClusterService {
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let saved = caravel_host::offload(self.store().backup(now_seconds(), None)).await;
-        let (head, mut pieces) = saved.map_err(|error| match error {
-            BackupRefused::NoQuorum(_) => Status::unavailable(error.to_string()),
-            BackupRefused::Keys(_) => Status::internal(error.to_string()),
-        })?;
+        let (head, mut pieces) = saved.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(revision = head.revision, "a snapshot is being saved");
         let mut info = Some(SnapshotInfo {
             cluster: head.cluster.clone(),
@@ -347,6 +344,7 @@ impl Cluster for ClusterService {
             Ok(SaveSnapshotResponse {
                 info: info.take(),
                 piece: piece.to_vec(),
+                ..SaveSnapshotResponse::default()
             })
         }));
         let store = self.store().clone();

@@ -150,7 +150,8 @@ pub(super) fn without_objects(config: &StoreConfig) -> StoreConfig {
 /// Writes the backup's objects and an initial Raft state to the empty store `empty`:
 ///
 /// 1. Copy the objects, one batch at a time.
-/// 2. Write the record of the cluster's *generation*, a number that rises with each restore.
+/// 2. Write the record of the cluster's *generation*, a number that rises with each restore, and
+///    the backup's overrides.
 /// 3. Write a Raft state in which this server is the only voter, and the leader.
 pub(crate) fn write(
     empty: Recovered,
@@ -167,6 +168,7 @@ pub(crate) fn write(
     while let Some(mut objects) = backup.next_objects()? {
         read += objects.len() as u64;
         objects.retain(|entry| !leave_out.iter().any(|range| range.contains(&entry.key)));
+        objects.retain(|entry| !backup.overrides.contains_key(&entry.key));
         for entry in objects.extract_if(.., |entry| entry.key == generation::KEY) {
             generation_state.load(entry);
         }
@@ -192,9 +194,15 @@ pub(crate) fn write(
         &cluster,
         next.max(backup.min_generation),
     );
-    let record = Vec::from_iter(generation_state.entries_after(None).cloned());
+    let overrides = backup.overrides.values().flatten();
+    let records = Vec::from_iter(
+        generation_state
+            .entries_after(None)
+            .chain(overrides)
+            .cloned(),
+    );
     writer
-        .restore_objects(&record)
+        .restore_objects(&records)
         .map_err(BackupError::Write)?;
 
     let me = empty.identity.node;
@@ -220,7 +228,7 @@ pub(crate) fn write(
         membership: Membership::new(Some(log_id), members),
         revision: Revision(backup.first_revision.unwrap_or(default_revision)),
         level: backup.level,
-        count: written + record.len() as u64,
+        count: written + records.len() as u64,
     };
     finish(writer, &applied, log_id).map_err(BackupError::Write)?;
     Ok(Restored { cluster, captured })

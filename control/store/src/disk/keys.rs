@@ -40,6 +40,8 @@ pub enum KeyError {
     Missing(PathBuf),
     #[error("{path}: {1}", path = .0.display())]
     Bad(PathBuf, &'static str),
+    #[error("{path} is damaged, missing or replaced: it is not encryption key {1}, with which the data is encrypted. Restore that file from a backup of the keys or from another server", path = .0.display())]
+    Wrong(PathBuf, u32),
     #[error("the key ring has no key {0}")]
     Unknown(u32),
     #[error("the key ring has a different key {0}")]
@@ -268,7 +270,7 @@ fn read_current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY_BYTES]>) -> Result<u32
     }
 }
 
-fn key_path(dir: &Path, id: u32) -> PathBuf {
+pub(crate) fn key_path(dir: &Path, id: u32) -> PathBuf {
     dir.join(format!("store-{id}.key"))
 }
 

@@ -500,7 +500,7 @@ async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
     )
     .unwrap();
     let text = refused(dir.path(), "other keys").await.to_string();
-    assert!(text.contains("keys in"), "{text}");
+    assert!(text.contains("keys/store-1.key is damaged"), "{text}");
     // The refused attempts did no harm: with the original keys, the store opens again.
     fs::remove_dir_all(&keys).unwrap();
     caravel_host::files::rename(dir.path().join("kept"), &keys).unwrap();

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use super::{DATABASE, OpenError, damaged, from_disk};
 use crate::disk::backend::Backend;
-use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
 use crate::disk::io::reencrypt::OldRecords;
+use crate::disk::keys::{KeyError, key_path};
 use crate::disk::record::{self, Identity, MetaRecords, RecordError, Redo, names};
 use crate::raft::{LogId, Vote};
 use crate::store::config::StoreConfig;
@@ -36,7 +37,11 @@ impl Meta {
     ) -> Result<Meta, OpenError> {
         let file = config.dir.join(DATABASE);
         let mut records = MetaRecords::new();
-        for (name, encrypted) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
+        let stored = backend.meta().map_err(|cause| from_disk(&file, cause))?;
+        if let Some(id) = wrong_key(&stored, encryptor) {
+            return Err(KeyError::Wrong(key_path(&config.keys_dir, id), id).into());
+        }
+        for (name, encrypted) in stored {
             old_records.reencrypt_if(encryptor.is_old(&encrypted));
             let record = encryptor
                 .decrypt("meta", name.as_bytes(), encrypted)
@@ -60,6 +65,22 @@ impl Meta {
         let redo = decode(&self.records, names::REDO, record::read_redo, file)?;
         Ok(redo.filter(|redo| redo.generation == self.generation))
     }
+}
+
+/// Returns the ID of a key that decrypts none of its records, if it has several. Damage to the
+/// database would hardly hit all of them, and leave its structure intact.
+fn wrong_key(stored: &MetaRecords, encryptor: &Encryptor) -> Option<u32> {
+    let mut ids = stored.values().filter_map(|encrypted| key_of(encrypted));
+    ids.find(|id| {
+        let own = stored
+            .iter()
+            .filter(|(_, encrypted)| key_of(encrypted) == Some(*id));
+        own.clone().count() > 1
+            && own.clone().all(|(name, encrypted)| {
+                let decrypted = encryptor.decrypt("meta", name.as_bytes(), encrypted.clone());
+                decrypted == Err(EncryptionError::Broken)
+            })
+    })
 }
 
 /// Decodes the record `name`, if it exists. An error names `file` as the record's source.
