@@ -185,7 +185,8 @@ impl Store {
             .map_err(|error| failed(&error))?;
         if !initialized {
             // Without `bootstrap`, an empty replica waits to be added to a cluster.
-            if !config.bootstrap {
+            // The same holds for a data directory that was created for another member.
+            if !config.bootstrap || identity.node != config.node_id {
                 return Ok(());
             }
             let members = BTreeMap::from([(identity.node, config.address.clone())]);
