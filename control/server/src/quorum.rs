@@ -245,8 +245,8 @@ fn save_as_admitted(etc: &Path, store: &Store, earlier: Option<&Enrollment>) -> 
     let admitted = Enrollment {
         cluster: format!("{:032x}", identity.cluster),
         id: identity.node,
-        // A server that started without an enrollment has created the cluster.
-        founder: earlier.is_none_or(|earlier| earlier.founder),
+        // Without an enrollment, the ID shows whether this server has created the cluster.
+        founder: earlier.map_or(identity.node == 1, |earlier| earlier.founder),
         admitted: true,
         peers: peers_at_join(earlier),
         token: None,
@@ -289,7 +289,14 @@ async fn open_store(
     if let Some(enrollment) = enrollment {
         store_config.node_id = enrollment.id;
         store_config.cluster = Some(enrollment.cluster()?);
-        store_config.bootstrap = enrollment.founder;
+        // An admitted server whose datastore is blank has lost it, and must not start a new one.
+        store_config.bootstrap = enrollment.founder && !enrollment.admitted;
+        let guard = dir.join("guard");
+        ensure!(
+            !enrollment.admitted || guard.exists(),
+            "the datastore is damaged: {} is missing. With other servers left: move the data directory away and join again as a new server. With none: restore a backup",
+            guard.display()
+        );
     }
     let opened = match Store::open_with(store_config.clone(), transport.clone()).await {
         // The stored objects are unreadable, but another server may have a copy.

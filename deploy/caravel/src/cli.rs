@@ -230,7 +230,7 @@ pub struct ServerArgs {
     /// Group of the admin kubeconfig, as a name in /etc/group or an ID. Its members also need --write-kubeconfig-mode=0640.
     #[arg(long, env = "CARAVEL_WRITE_KUBECONFIG_GROUP", value_name = "GROUP", value_parser = kubeconfig::group)]
     pub write_kubeconfig_group: Option<u32>,
-    /// Create a new cluster. This is the default on the first start without --join.
+    /// Create a new cluster. This is the default on the first start, unless a setting such as --join or `server` names a cluster.
     #[arg(long, env = "CARAVEL_CLUSTER_INIT", conflicts_with = "join")]
     pub cluster_init: bool,
     /// After the loss of quorum: make this stopped server a cluster of one with all its data, and exit. Command line only.

@@ -5,7 +5,7 @@
 //! A daemon calls three functions at its start, with the merged configuration `file`:
 //!
 //! 1. [`join_by_server_key`] sets `--join` from the key `server`, as k3s would.
-//! 2. [`refuse_second_cluster`] fails if a new server has a cluster's token, but not its URL.
+//! 2. [`refuse_second_cluster`] fails if a new server seems meant to join, but cannot.
 //! 3. [`warn`] reports the settings that have no effect.
 //!
 //! In Caravel, a node finds its cluster's URL in the key `server`, and a joining server finds it in
@@ -15,7 +15,7 @@
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
 use caravel_exporter::warnings::Warning;
-use caravel_server::preflight::{is_founder, is_from_early_release};
+use caravel_server::preflight::{has_datastore, is_founder};
 use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
 use std::net::IpAddr;
@@ -30,49 +30,28 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let Some(server_key) = file.get("server") else {
         return;
     };
-    if !names_only_other_machines(server_key, args) {
+    let listed = urls(&server_key.value);
+    // A server that created or restored its cluster (a *founder*) never joins.
+    if !args.join.is_empty() || is_founder(&args.server_data_dir, &args.etc_dir) {
         return;
     }
-    // A server that created or restored its cluster (a *founder*) never joins. A server that has
-    // joined before joins again.
-    if !is_founder(&args.server_data_dir, &args.etc_dir)
-        && (has_been_member(args) || means_to_join(args))
-    {
-        args.join = urls(&server_key.value)
-            .into_iter()
-            .map(str::to_owned)
-            .collect();
-    }
-}
-
-/// Whether a new server whose key `server` names another machine is meant to join that machine.
-///
-/// ```text
-/// other settings                         without cluster-init   with cluster-init
-/// server-token is set                    creates a cluster      creates a cluster
-/// the token was chosen by the user       joins                  joins
-/// the token was issued by a cluster      joins                  creates a cluster
-/// token-file is missing                  joins                  creates a cluster
-/// token-file is its missing node-token   creates a cluster      creates a cluster
-/// no token is set                        creates a cluster      creates a cluster
-/// ```
-fn means_to_join(args: &ServerArgs) -> bool {
-    // `server-token` sets the secret with which this server admits other machines, which suggests
-    // that it is the first server.
-    if args.server_token.is_some() {
-        return false;
-    }
-    match read_join_token(args) {
-        // As in k3s, a secret that the user chose wins over `cluster-init`. An issued token does
-        // not: the file may date from Caravel 0.5.0, in which `cluster-init` won.
-        Some(token) => !args.cluster_init || !is_issued_by_cluster(&token),
-        // A missing token file may be written later, so the server is meant to join. It fails to
-        // start until the file exists.
-        None => {
-            !args.cluster_init
-                && args.join_token_file.is_some()
-                && !token_file_is_own_node_token(args)
-        }
+    let names_only_others = !listed.iter().any(|url| may_be_this_server(url, args));
+    let joins = if has_been_member(args) {
+        names_only_others
+    } else if args.cluster_init {
+        // As in k3s, the key wins over `cluster-init`, so that a copy of the first server's file
+        // joins. `server-token` and the server's own `node-token` suggest the first server itself.
+        let has_token = args.join_token.is_some() || args.join_token_file.is_some();
+        names_only_others
+            && has_token
+            && args.server_token.is_none()
+            && !token_file_is_own_node_token(args)
+    } else {
+        // A virtual address or a name may lead to a running cluster, whoever holds it right now.
+        !listed.iter().all(|url| is_this_server(url, args))
+    };
+    if joins {
+        args.join = listed.into_iter().map(str::to_owned).collect();
     }
 }
 
@@ -82,52 +61,64 @@ fn token_file_is_own_node_token(args: &ServerArgs) -> bool {
     args.join_token_file == Some(args.etc_dir.join("node-token"))
 }
 
-/// Refuses a new server that has the token of an existing cluster, but no URL to join it at.
+/// Refuses to create a cluster without `cluster-init`, if anything suggests that one exists.
 pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result<()> {
     let Some(args) = server_args(command) else {
         return Ok(());
     };
-    // If the key `server` is set, the token may belong to a node on this machine that shares the
-    // file.
-    let has_url = !args.join.is_empty() || file.get("server").is_some();
-    let means_to_create = args.cluster_init || args.server_token.is_some();
-    if has_url || has_started_before(args) || means_to_create {
+    let has_started_before = has_datastore(&args.server_data_dir) || has_been_member(args);
+    if !args.join.is_empty() || args.cluster_init || has_started_before {
         return Ok(());
     }
-    anyhow::ensure!(
-        read_join_token(args).is_none_or(|token| !is_issued_by_cluster(&token)),
-        "--token is a join token of an existing cluster, but --join is not set. To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\""
-    );
-    Ok(())
+    match sign_of_a_cluster(command, args, file) {
+        Some(sign) => anyhow::bail!(
+            "{sign}. To join a cluster as a server, set \"join\" to the URL of one of its servers. To create a new cluster, set \"cluster-init: true\""
+        ),
+        None => Ok(()),
+    }
 }
 
-fn has_started_before(args: &ServerArgs) -> bool {
-    args.server_data_dir.join("db").exists() || has_been_member(args)
+/// Returns the reason to believe that a new server without `--join` was meant for an existing
+/// cluster. An empty or unreadable setting counts, because it may have been meant to name one.
+fn sign_of_a_cluster(command: &Command, args: &ServerArgs, file: &Merged) -> Option<String> {
+    if let Some(Setting {
+        key, value, place, ..
+    }) = file.get("server").or(file.get("join"))
+    {
+        return Some(if urls(value).is_empty() {
+            format!("{place}: \"{key}\" is empty")
+        } else {
+            format!("{place}: \"{key}\" names this machine, which has no cluster yet")
+        });
+    }
+    if let Command::Up(up) = command
+        && caravel_bootstrap::joining::identity_file(&up.node.node_data_dir).exists()
+    {
+        let sign = "this machine is a node of a cluster, and its server would create a second one";
+        return Some(sign.to_owned());
+    }
+    // With either setting, the token is meant for a node that shares the file.
+    if args.server_token.is_some() || token_file_is_own_node_token(args) {
+        return None;
+    }
+    let token_file = args.join_token_file.as_deref();
+    let is_in_file = file.get("token").or(file.get("token-file")).is_some();
+    match crate::daemons::join_token::read(args.join_token.as_deref(), token_file) {
+        Err(error) => Some(caravel_client::describe(&error)),
+        Ok(None) if !is_in_file => None,
+        Ok(token) => match token.as_deref().unwrap_or_default().trim() {
+            "" => Some("--token is empty".to_owned()),
+            issued if issued.starts_with("K10") => Some(
+                "--token is a join token of an existing cluster, but --join is not set".to_owned(),
+            ),
+            _ => None,
+        },
+    }
 }
 
 /// Whether this server has already been a member of a cluster.
 fn has_been_member(args: &ServerArgs) -> bool {
     args.etc_dir.join("peer/server.json").exists()
-}
-
-fn is_issued_by_cluster(token: &str) -> bool {
-    token.starts_with("K10")
-}
-
-/// Returns the join token, from its flag or else from its file.
-fn read_join_token(args: &ServerArgs) -> Option<String> {
-    let from_file = || std::fs::read_to_string(args.join_token_file.as_ref()?).ok();
-    let text = args.join_token.clone().or_else(from_file)?;
-    Some(text.trim().to_owned())
-}
-
-/// Whether the key `server` names only other machines, and the key `join` is not set.
-fn names_only_other_machines(server_key: &Setting, args: &ServerArgs) -> bool {
-    let mut listed = urls(&server_key.value);
-    listed.retain(|url| !url.is_empty());
-    args.join.is_empty()
-        && !listed.is_empty()
-        && !listed.iter().any(|url| is_this_server(url, args))
 }
 
 /// Raises a warning, which lasts until a restart, for each setting that has no effect.
@@ -164,14 +155,6 @@ pub fn warn(command: &Command, file: &Merged) {
 }
 
 fn warn_server(args: &ServerArgs, file: &Merged) {
-    if let Some(server_key) = ignored_server_key(args, file) {
-        let message = format!(
-            "{}: this server ignores \"server\", and has created a cluster of its own",
-            server_key.place
-        );
-        let remedy = "if that is intended, remove the key. Otherwise uninstall this server, and install it again with \"join\" and without \"cluster-init\"";
-        Warning::notice(message, remedy).until_restart();
-    }
     let disables_proxy_without_effect =
         |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
     if args
@@ -221,24 +204,6 @@ fn warn_node(node: &NodeSettings, file: &Merged) {
     }
 }
 
-/// Returns the key `server` if this server has a cluster of its own, or is about to create one, but
-/// was probably meant to join the machine in that key.
-pub(super) fn ignored_server_key<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
-    let may_be_mistake = if has_started_before(args) {
-        // Release 0.5.0 and earlier ignored the key and created a cluster, so a server that first
-        // started on such a release may have done so by mistake. On other servers, the key was
-        // added after the first start, as k3s playbooks do, which is harmless.
-        !args.cluster_init && is_from_early_release(&args.etc_dir)
-    } else {
-        // At the first start, the key is harmless only if it is clearly meant for a node that
-        // shares the file.
-        let is_for_local_node = args.cluster_init && token_file_is_own_node_token(args);
-        !is_for_local_node
-    };
-    let server_key = file.get("server")?;
-    (may_be_mistake && names_only_other_machines(server_key, args)).then_some(server_key)
-}
-
 /// Returns the `bind-address` of a daemon that runs a node. k3s would bind the kubelet API to that
 /// address too, but Caravel does not.
 pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<IpAddr> {
@@ -266,33 +231,38 @@ fn urls(value: &Value) -> Vec<&str> {
             .unwrap_or_default()
             .split(',')
             .map(str::trim)
+            .filter(|url| !url.is_empty())
             .collect(),
     }
 }
 
-/// Whether `url` has an address or the hostname of this machine, and this server's port if any.
-fn is_this_server(url: &str, args: &ServerArgs) -> bool {
+/// Returns the host of `url`, unless the URL has another port than this server.
+fn host_at_own_port(url: &str, args: &ServerArgs) -> Option<String> {
     let address = url.strip_prefix("https://").unwrap_or(url);
-    let Ok(url) = url::Url::parse(&format!("https://{address}")) else {
-        return false;
+    let url = url::Url::parse(&format!("https://{address}")).ok()?;
+    let host = url.host_str()?.trim_matches(['[', ']']);
+    let is_own_port = url.port().is_none_or(|port| port == args.https_listen_port);
+    is_own_port.then(|| host.to_owned())
+}
+
+/// Whether a connection to `url` would reach this server.
+fn is_this_server(url: &str, args: &ServerArgs) -> bool {
+    host_at_own_port(url, args).is_some_and(|host| match host.parse::<IpAddr>() {
+        Ok(ip) => args.advertise_address == Some(ip) || is_own_address(ip),
+        Err(_) => host == "localhost",
+    })
+}
+
+/// As [`is_this_server`], but the API's virtual address and a name like the hostname count too.
+/// tls-san does not, because a joining k3s server also lists the cluster's load balancer there.
+fn may_be_this_server(url: &str, args: &ServerArgs) -> bool {
+    let is_shared_or_alike = |host: String| match host.parse::<IpAddr>() {
+        Ok(ip) => args.cluster.api_address() == Some(ip),
+        Err(_) => nix::unistd::gethostname()
+            .map(|own| own.to_string_lossy().to_ascii_lowercase())
+            .is_ok_and(|own| own.split('.').next() == host.split('.').next()),
     };
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    // tls-san is not consulted, because a joining k3s server also lists the cluster's load balancer
-    // there.
-    let is_local = match host.parse::<IpAddr>() {
-        Ok(ip) => {
-            args.cluster.api_address() == Some(ip)
-                || args.advertise_address == Some(ip)
-                || is_own_address(ip)
-        }
-        Err(_) => {
-            host == "localhost"
-                || nix::unistd::gethostname()
-                    .map(|own| own.to_string_lossy().to_ascii_lowercase())
-                    .is_ok_and(|own| own.split('.').next() == host.split('.').next())
-        }
-    };
-    is_local && url.port().is_none_or(|port| port == args.https_listen_port)
+    is_this_server(url, args) || host_at_own_port(url, args).is_some_and(is_shared_or_alike)
 }
 
 /// Whether `ip` belongs to this machine. Trying to bind to the address would not prove that,

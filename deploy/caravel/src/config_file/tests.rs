@@ -282,42 +282,39 @@ fn the_join_keys_of_k3s_make_a_new_server_join() {
 }
 
 #[test]
-fn without_a_url_a_chosen_secret_creates_a_cluster_and_an_issued_token_is_refused() {
-    assert_eq!(startup("up", "token: secret"), Startup::DoesNotJoin);
-    let empty_url = "server: ''\ntoken: secret";
-    assert_eq!(startup("up", empty_url), Startup::DoesNotJoin);
-    // A token that begins with `K10` was issued by an existing cluster.
-    assert_eq!(startup("up", "token: K10aa::server:b"), Startup::Refused);
-}
-
-#[test]
-fn a_server_does_not_join_its_own_address() {
-    let own_port = "server: https://127.0.0.1:6443\ntoken: t";
-    assert_eq!(startup("server", own_port), Startup::DoesNotJoin);
-    let other_port = "server: https://127.0.0.1:7443\ntoken: t";
-    assert_eq!(startup("server", other_port), Startup::Joins);
-}
-
-#[test]
-fn a_missing_token_file_means_to_join_unless_the_server_writes_it_itself() {
-    let missing_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
-    assert_eq!(startup("up", missing_file), Startup::Joins);
-    // The server writes `node-token`, for a node on its machine.
-    let own_file = format!("server: https://lb.test:6443\ntoken-file: {ETC_DIR}/node-token");
-    assert_eq!(startup("server", &own_file), Startup::DoesNotJoin);
-}
-
-#[test]
-fn cluster_init_creates_a_cluster_unless_the_token_is_a_chosen_secret() {
-    // k3s joins with this file, so Caravel does too.
-    let chosen_secret = format!("{K3S_JOIN_KEYS}\ncluster-init: true");
-    assert_eq!(startup("server", &chosen_secret), Startup::Joins);
-    // These two files may have been written for release 0.5.0, in which they created a cluster.
-    let issued_token = "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true";
-    assert_eq!(startup("server", issued_token), Startup::DoesNotJoin);
-    let missing_file =
-        "server: https://lb.test:6443\ntoken-file: /nonexistent/secret\ncluster-init: true";
-    assert_eq!(startup("up", missing_file), Startup::DoesNotJoin);
+fn a_new_server_that_may_be_meant_to_join_creates_a_cluster_only_with_cluster_init() {
+    use Startup::{DoesNotJoin, Joins, Refused};
+    let hostname = crate::daemons::server::host_name().unwrap();
+    let like_hostname = format!("server: https://{hostname}.example.test:6443\ntoken: t");
+    let own_file = format!("token-file: {ETC_DIR}/node-token");
+    let url_and_own_file = format!("server: https://lb.test\n{own_file}");
+    // The columns are the file, and the start without and with `cluster-init`.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("token: secret", DoesNotJoin, DoesNotJoin),
+        (&own_file, DoesNotJoin, DoesNotJoin),
+        ("token: K10aa::server:b", Refused, DoesNotJoin),
+        ("token: ''", Refused, DoesNotJoin),
+        ("token-file: /nonexistent/secret", Refused, DoesNotJoin),
+        ("server: ''\ntoken: t", Refused, DoesNotJoin),
+        ("join: []\ntoken: t", Refused, DoesNotJoin),
+        ("server: https://127.0.0.1:6443\ntoken: t", Refused, DoesNotJoin),
+        ("server: https://127.0.0.1:7443\ntoken: t", Joins, Joins),
+        ("server: https://192.0.2.9:6443\napi-address: 192.0.2.9\ntoken: t", Joins, DoesNotJoin),
+        (&like_hostname, Joins, DoesNotJoin),
+        ("server: https://lb.test", Joins, DoesNotJoin),
+        ("server: https://lb.test\nserver-token: a:b", Joins, DoesNotJoin),
+        (&url_and_own_file, Joins, DoesNotJoin),
+        ("server: https://lb.test\ntoken: t", Joins, Joins),
+        ("server: https://lb.test\ntoken: ''", Joins, Joins),
+        ("server: https://lb.test\ntoken: K10aa::a:b", Joins, Joins),
+        ("server: https://lb.test\ntoken-file: /nonexistent/secret", Joins, Joins),
+    ];
+    for (text, alone, with_cluster_init) in cases {
+        assert_eq!(startup("server", text), alone, "{text}");
+        let text = format!("{text}\ncluster-init: true");
+        assert_eq!(startup("server", &text), with_cluster_init, "{text}");
+    }
 }
 
 #[test]
@@ -333,12 +330,17 @@ fn a_server_that_has_its_own_cluster_does_not_join() {
 }
 
 #[test]
-fn a_server_that_was_interrupted_while_it_created_a_cluster_does_not_join() {
-    let data_dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir(data_dir.path().join("db")).unwrap();
-    let path = data_dir.path().display();
-    let text = format!("{K3S_JOIN_KEYS}\nserver-token: a:b\nserver-data-dir: {path}");
-    assert_eq!(startup("server", &text), Startup::DoesNotJoin);
+fn an_empty_datastore_directory_or_a_joined_node_is_no_reason_to_create_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().display();
+    let paths = format!("server-data-dir: {path}\nnode-data-dir: {path}");
+    std::fs::create_dir(dir.path().join("db")).unwrap();
+    assert_eq!(startup("up", &paths), Startup::DoesNotJoin);
+    let with_token = format!("{paths}\ntoken: K10aa::a:b");
+    assert_eq!(startup("up", &with_token), Startup::Refused);
+    std::fs::create_dir(dir.path().join("tls")).unwrap();
+    std::fs::write(dir.path().join("tls/identity.json"), "").unwrap();
+    assert_eq!(startup("up", &paths), Startup::Refused);
 }
 
 #[test]
@@ -352,36 +354,5 @@ fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
         let (command, file) = parsed(daemon, &format!("bind-address: {address}"));
         let found = hazards::ignored_bind_address(&command, &file);
         assert_eq!(found.is_some(), is_reported, "{daemon} {address}");
-    }
-}
-
-#[test]
-fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
-    let up_to_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment.json");
-    let after_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-    // `enrollment` is the record that a server writes at its first start, which shows the release.
-    for (enrollment, extra_line, is_reported) in [
-        // This new server is about to create a cluster despite the key `server`.
-        (None, "", true),
-        (None, "cluster-init: true", true),
-        // The key is taken to have been added after the first start, which is harmless.
-        (Some(after_0_5_0), "", false),
-        // Releases up to 0.5.0 ignored the key, so the cluster may have been created by mistake.
-        (Some(up_to_0_5_0), "", true),
-        (Some(up_to_0_5_0), "cluster-init: true", false),
-    ] {
-        let text =
-            format!("server: https://192.0.2.77\nserver-data-dir: /nonexistent\n{extra_line}");
-        let (crate::cli::Command::Server(mut args), file) = parsed("server", &text) else {
-            panic!("the command is not a server");
-        };
-        let etc = tempfile::tempdir().unwrap();
-        args.etc_dir = etc.path().to_owned();
-        if let Some(enrollment) = enrollment {
-            std::fs::create_dir(etc.path().join("peer")).unwrap();
-            std::fs::write(etc.path().join("peer/server.json"), enrollment).unwrap();
-        }
-        let found = hazards::ignored_server_key(&args, &file);
-        assert_eq!(found.is_some(), is_reported, "{enrollment:?} {extra_line}");
     }
 }
