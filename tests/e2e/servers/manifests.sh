@@ -29,7 +29,7 @@ spec:
 ---
 {apiVersion: v1, kind: Namespace, metadata: {name: shop, labels: {pod-security.kubernetes.io/enforce: baseline}}}
 END
-{ printf '\xef\xbb\xbf' && map a && map b && map c && map d; } | sed 's/$/\r/' | save "$one/apps/web.yaml"
+{ printf '\xef\xbb\xbf' && map a && map b && map c && map d && printf -- '---\n{apiVersion: v1, kind: Namespace, metadata: {name: data}}\n'; } | sed 's/$/\r/' | save "$one/apps/web.yaml"
 { map broken && echo 'a: b: c'; } | save "$one/broken.yaml"
 { map typo | sed s/^data/dta/ && map e; } | save "$one/typo.yaml"
 save "$one/chart.yaml" <<< '{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: traefik}}'
@@ -62,7 +62,9 @@ map c 2 | save "$one/broken.yaml"
 eventually 200 holds a=2 c=2 d=1 e=1
 watch_shows 120 'Namespace "shop" is also in z-crd.yml' events shop.yaml
 watch_shows 60 original=true kubectl get configmap c --show-labels
-ok 'an object that left its file is deleted, unless it moved, may have, or was released; a deleted file deletes nothing'
+watch_shows 60 'Namespace "data" was removed from the file, and is kept' events apps/web.yaml
+is "$(kubectl get namespace data --output 'jsonpath={.status.phase}')" Active
+ok 'an object that left its file is deleted, unless it moved, may have, holds data, or was released; a deleted file deletes nothing'
 
 : > "$one/broken.yaml"
 map a 3 | { mkdir "$two/apps" && save "$two/apps/web.yaml"; }

@@ -189,7 +189,12 @@ impl Watcher {
             if file.applied_checksum.is_some() || !is_due {
                 continue;
             }
-            let deploy = Deploy { api, server, name };
+            let deploy = Deploy {
+                api,
+                server,
+                events,
+                name,
+            };
             let outcome = match &file.found {
                 Scanned::File(path, stamp) => deploy.apply(path, *stamp, &mut file.progress).await,
                 // A `.skip` file disables this manifest.
@@ -236,7 +241,12 @@ impl Watcher {
             let Some(checksum) = file.applied_checksum.as_deref() else {
                 continue;
             };
-            let deploy = Deploy { api, server, name };
+            let deploy = Deploy {
+                api,
+                server,
+                events,
+                name,
+            };
             let file_label = describe_file(&self.dir, name, server);
             match deploy
                 .prune(checksum, broken_name.as_deref(), &mut file.progress)

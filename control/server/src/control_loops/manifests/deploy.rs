@@ -6,8 +6,10 @@
 //! datastore has the checksum of the copy in force, and lists the file's objects.
 
 use super::inventory::{self, Inventory};
+use super::objects::Pruned;
 use super::parse::{self, Object, Reference};
 use super::{objects, scan};
+use crate::control_loops::event::Recorder;
 use caravel_api::ApiError;
 use caravel_apiserver::ApiServer;
 use caravel_client::describe;
@@ -78,7 +80,7 @@ impl From<anyhow::Error> for Failure {
 pub(super) enum Outcome {
     /// All objects of the content with this checksum are applied.
     Applied(String),
-    /// The file is empty or has just changed: it is being written.
+    /// The file has no objects or has just changed: it is being written.
     Incomplete,
 }
 
@@ -106,6 +108,7 @@ impl Progress {
 pub(super) struct Deploy<'a> {
     pub api: &'a Arc<ApiServer>,
     pub server: &'a str,
+    pub events: &'a Recorder,
     /// The file's relative path.
     pub name: &'a str,
 }
@@ -257,29 +260,36 @@ impl Deploy<'_> {
         if listed.any(|other| other.is(object, location.namespaced)) {
             return Ok(());
         }
-        let was_deleted = objects::delete(self.api, &location).await?;
-        if was_deleted {
-            tracing::info!(
+        match objects::delete(self.api, object, &location).await? {
+            Pruned::Deleted => tracing::info!(
                 file = self.name,
                 ?object,
                 "deleted an object that was removed from its manifest"
-            );
+            ),
+            Pruned::HoldsData => {
+                let Reference { kind, name, .. } = object;
+                let message = format!(
+                    "{kind} {name:?} was removed from the file, and is kept because it lacks the annotation {}: \"true\". If you do not need its data, delete it with kubectl",
+                    objects::PRUNE
+                );
+                self.events.warning(self.name, "ObjectKept", &message).await;
+            }
+            Pruned::NotOwned => {}
         }
         Ok(())
     }
 }
 
-/// Returns the file's checksum and objects, or `None` if the file is empty or has changed since the
-/// scan.
+/// Returns the file's checksum and objects, or `None` if the file has no objects or has changed
+/// since the scan.
 fn load(path: &Path, stamp: scan::Stamp) -> Result<Option<(String, Vec<Object>)>, Failure> {
-    let bytes = scan::read(path, stamp).map_err(Failure::unreadable)?;
-    // Ignore an empty file. A failed `command > file` leaves the file empty, and that must not
-    // delete all of the file's objects.
-    let Some(bytes) = bytes.filter(|bytes| !bytes.trim_ascii().is_empty()) else {
+    let Some(bytes) = scan::read(path, stamp).map_err(Failure::unreadable)? else {
         return Ok(None);
     };
     let objects = parse::parse(&bytes).map_err(|why| Failure::new("ParseManifestFailed", why))?;
-    Ok(Some((inventory::checksum(&bytes), objects)))
+    // A failed `command > file` leaves nothing, a header or an empty list. That must not delete all
+    // of the file's objects.
+    Ok((!objects.is_empty()).then(|| (inventory::checksum(&bytes), objects)))
 }
 
 /// Fails with the first of `failures`, if any, and adds the number of the others to its message.
@@ -292,4 +302,33 @@ fn fail_if_any(failures: Vec<Failure>) -> Result<(), Failure> {
         first.why += &format!(" (and {} more)", count - 1);
     }
     Err(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_without_objects_is_incomplete() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.yaml");
+        for (text, is_complete) in [
+            ("", false),
+            (" \n", false),
+            ("\u{feff}", false),
+            ("# Generated\n", false),
+            ("---\n# Source: chart\n---\nnull\n", false),
+            (
+                r#"{"apiVersion": "v1", "kind": "List", "items": []}"#,
+                false,
+            ),
+            ("{apiVersion: v1, kind: Secret, metadata: {name: a}}", true),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let scan::Scanned::File(_, stamp) = scan::scan(dir.path()).unwrap()["a.yaml"] else {
+                panic!("the file is not found");
+            };
+            assert_eq!(load(&path, stamp).unwrap().is_some(), is_complete, "{text}");
+        }
+    }
 }

@@ -15,6 +15,17 @@ use std::sync::Arc;
 /// The annotation that names the file from which an object was last applied. This module never
 /// deletes an object that lacks the annotation.
 const ANNOTATION: &str = "caravel.io/manifest";
+/// The annotation that allows an object with data to be deleted when it leaves its file.
+pub(super) const PRUNE: &str = "caravel.io/prune";
+/// The group and the kind of the objects whose deletion destroys data, or other objects.
+const HOLDERS_OF_DATA: [(&str, &str); 6] = [
+    ("", "Namespace"),
+    ("", "PersistentVolume"),
+    ("", "PersistentVolumeClaim"),
+    ("apiextensions.k8s.io", "CustomResourceDefinition"),
+    ("snapshot.storage.k8s.io", "VolumeSnapshot"),
+    ("snapshot.storage.k8s.io", "VolumeSnapshotContent"),
+];
 const MANAGER: &str = "caravel-manifests";
 const USER: &str = "system:caravel:manifests";
 const MAX_RESPONSE: usize = 16 << 20;
@@ -131,18 +142,45 @@ fn not_served(object: &Reference) -> ApiError {
     ApiError::new(404, "NotFound", message)
 }
 
-/// Deletes the object if a manifest applied it, and returns whether the object was deleted.
-pub(super) async fn delete(api: &Arc<ApiServer>, at: &Location) -> Result<bool, ApiError> {
+/// The fate of an object that was removed from its file.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Pruned {
+    Deleted,
+    /// The object does not exist, or no manifest has applied it.
+    NotOwned,
+    HoldsData,
+}
+
+/// Decides by the stored object's `metadata`.
+fn fate(object: &Reference, metadata: &Value) -> Pruned {
+    let annotations = &metadata["annotations"];
+    let holds_data = HOLDERS_OF_DATA.contains(&(object.group(), &object.kind));
+    if annotations[ANNOTATION].is_null() {
+        Pruned::NotOwned
+    } else if holds_data && annotations[PRUNE] != "true" {
+        Pruned::HoldsData
+    } else {
+        Pruned::Deleted
+    }
+}
+
+/// Deletes the object if a manifest applied it, unless it holds data.
+pub(super) async fn delete(
+    api: &Arc<ApiServer>,
+    object: &Reference,
+    at: &Location,
+) -> Result<Pruned, ApiError> {
     let live = null_if_not_found(send(api, Method::GET, &at.url, None).await)?;
     let metadata = &live["metadata"];
-    if metadata["annotations"][ANNOTATION].is_null() {
-        return Ok(false);
+    let fate = fate(object, metadata);
+    if fate != Pruned::Deleted {
+        return Ok(fate);
     }
     let options = json!({
         "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background",
         "preconditions": {"uid": metadata["uid"]},
     });
-    null_if_not_found(send(api, Method::DELETE, &at.url, Some(options)).await).map(|_| true)
+    null_if_not_found(send(api, Method::DELETE, &at.url, Some(options)).await).map(|_| fate)
 }
 
 /// Turns a 404 into a successful `null`.
@@ -209,6 +247,26 @@ async fn send(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_object_with_data_is_pruned_only_with_the_annotation() {
+        for (api_version, kind, prune, expected) in [
+            ("v1", "ConfigMap", None, Pruned::Deleted),
+            ("v1", "PersistentVolumeClaim", None, Pruned::HoldsData),
+            ("v1", "Namespace", Some("false"), Pruned::HoldsData),
+            ("v1", "Namespace", Some("true"), Pruned::Deleted),
+            ("example.com/v1", "Namespace", None, Pruned::Deleted),
+        ] {
+            let object = Reference {
+                api_version: api_version.into(),
+                kind: kind.into(),
+                namespace: "default".into(),
+                name: "a".into(),
+            };
+            let metadata = json!({"annotations": {ANNOTATION: "a.yaml", PRUNE: prune}});
+            assert_eq!(fate(&object, &metadata), expected, "{kind} {prune:?}");
+        }
+    }
 
     #[test]
     fn a_body_parses_as_yaml_to_the_same_value() {
