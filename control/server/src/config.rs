@@ -55,8 +55,9 @@ pub struct ServerConfig {
     /// The setting `server-token`: the token with which other machines may join, as
     /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. By default, it is generated.
     pub server_token: Option<String>,
-    /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
-    pub node_beside: bool,
+    /// If this process also runs a node, the CAs that the node trusts. They are empty until it has
+    /// joined with the token in [`ServerConfig::node_token_path`].
+    pub ca_of_node_beside: Option<String>,
     /// Where the administrator's kubeconfig is written; `<etc>/kubeconfig.yaml` by default.
     pub kubeconfig: Option<PathBuf>,
     pub kubeconfig_access: FileAccess,
@@ -195,7 +196,7 @@ impl Default for ServerConfig {
             name: "server".to_owned(),
             tls_sans: Vec::new(),
             server_token: None,
-            node_beside: false,
+            ca_of_node_beside: None,
             kubeconfig: None,
             kubeconfig_access: FileAccess::PRIVATE,
             kubeconfig_server: None,
@@ -345,8 +346,8 @@ impl ServerConfig {
             .unwrap_or_else(|| self.etc_dir.join("kubeconfig.yaml"))
     }
 
-    /// The file with a join token for nodes. It exists on the cluster's first server, and on servers that also run a
-    /// node.
+    /// The file with a join token for nodes. It is written with a new cluster, and for a node on
+    /// this machine that has yet to join.
     #[must_use]
     pub fn node_token_path(&self) -> PathBuf {
         self.etc_dir.join("node-token")

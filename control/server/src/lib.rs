@@ -11,6 +11,7 @@ mod components;
 mod config;
 mod control_loops;
 mod datastore;
+mod full_disk;
 mod quorum;
 mod start;
 #[cfg(test)]

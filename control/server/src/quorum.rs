@@ -14,6 +14,7 @@ pub mod join;
 pub mod level;
 pub mod liveness;
 mod log_throttle;
+mod peer_tls;
 mod registration;
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,7 @@ use caravel_store::{Identity, Lost, OpenError, Store, StoreConfig, Target};
 use enrollment::Enrollment;
 use futures::FutureExt as _;
 use log_throttle::LogThrottle;
+use peer_tls::{NO_TLS, peer_certificate};
 use registration::Refused;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -49,9 +51,6 @@ use tokio::time::{Instant, sleep};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for a peer's clock. It is short, because a peer that is down delays the start.
 const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// The error for when the store has no CA to issue a peer certificate, and no saved one exists.
-const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
-                      Put them back from a backup of the machine, or move the data directory away and join again with --join URL --token TOKEN";
 /// How long a leader that shuts down tries to transfer the leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -252,6 +251,10 @@ fn save_as_admitted(etc: &Path, store: &Store, earlier: Option<&Enrollment>) -> 
         token: None,
         created_by: enrollment::creator(etc),
     };
+    // An unchanged file is not written, because the disk may be full.
+    if earlier == Some(&admitted) {
+        return Ok(());
+    }
     admitted.save(etc)
 }
 
@@ -353,52 +356,6 @@ async fn open_from_peer(
         }
         sleep(RETRY_DELAY).await;
     }
-}
-
-/// Returns the certificate for connections between servers. If this replica has the CA or creates
-/// the CA, a new certificate is issued. Otherwise the saved certificate is used.
-async fn peer_certificate(
-    etc: &Path,
-    store: &Store,
-    enrollment: Option<&Enrollment>,
-) -> Result<PeerTls> {
-    let is_founder = enrollment.is_none_or(|enrollment| enrollment.founder);
-    let authority = match authority::local(store)? {
-        Some(authority) => authority,
-        // A replica can lose its CA in a power failure. Even the founder must then prefer the saved
-        // certificate, because the other servers would reject one from a new CA.
-        None => match saved_certificate(etc, enrollment)? {
-            Some(tls) => return Ok(tls),
-            None if is_founder => authority::load_or_create(store).await?,
-            None => bail!(NO_TLS),
-        },
-    };
-    // This replica may have lost the log entries of a CA rotation. The other servers would reject a
-    // certificate from its outdated CA, so keep the saved certificate, which is from the newer CA.
-    if let Ok(Some(tls)) = saved_certificate(etc, enrollment)
-        && is_from_unknown_rotation(&tls, &authority)
-    {
-        return Ok(tls);
-    }
-    let tls = authority::issue_peer_tls(&authority, store.identity().node)?;
-    enrollment::save_tls(etc, &tls)?;
-    Ok(tls)
-}
-
-/// Returns the peer certificate that is saved in `etc`, if any. Without an enrollment, returns
-/// `None`, because such a certificate is left over from an earlier cluster.
-fn saved_certificate(etc: &Path, enrollment: Option<&Enrollment>) -> Result<Option<PeerTls>> {
-    let saved = enrollment::load_tls(etc)?;
-    Ok(if enrollment.is_some() { saved } else { None })
-}
-
-/// Whether the certificate comes from a rotated CA that `authority` does not include.
-fn is_from_unknown_rotation(tls: &PeerTls, authority: &Authority) -> bool {
-    // Only a rotated CA issues certificates with a chain.
-    let has_chain = certificate::parse_pem(&tls.certificate).len() > 1;
-    has_chain
-        && certificate::hash_of_first(&tls.ca)
-            .is_some_and(|ca| !certificate::hashes(&authority.ca_pem()).contains(&ca))
 }
 
 /// Gets a server ID, a certificate, the settings and the encryption keys from a cluster.

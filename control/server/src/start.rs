@@ -7,6 +7,7 @@
 
 pub mod assembly;
 pub mod bootstrap;
+mod initial_writes;
 pub mod kubeconfig;
 pub mod node_token;
 pub mod preflight;
@@ -17,13 +18,14 @@ use crate::admin::cluster::ClusterService;
 use crate::config::ServerConfig;
 use crate::control_loops::executor::ApiExecutor;
 use crate::control_loops::gathering;
-use crate::quorum::join::secrets;
 use crate::quorum::{self, Quorum};
-use crate::{authority, components};
+use crate::{authority, components, full_disk};
 use anyhow::{Context, Result};
-use assembly::{Assembly, retry_temporary};
+use assembly::Assembly;
+use caravel_supervisor::Component;
 use caravel_tunnel::Dialer;
 use futures::FutureExt as _;
+use initial_writes::InitialWrites;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -39,8 +41,10 @@ const LISTEN_BACKLOG: u32 = 1024;
 /// # Errors
 /// A step of the start failed, or an essential component stopped.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
+    let (data_dir, etc_dir) = (config.data_dir.clone(), config.etc_dir.clone());
     // Boxing erases the future's type, which is nested too deeply for the compiler.
-    steps(config, shutdown).boxed_local().await
+    let ended = steps(config, shutdown).boxed_local().await;
+    ended.map_err(|error| full_disk::with_inode_hint(error, &[&data_dir, &etc_dir]))
 }
 
 async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
@@ -90,13 +94,8 @@ async fn serve(
         dialer,
         Some(cluster),
     )?);
-    let creating = async {
-        // Store the join secrets that the administrator has configured.
-        retry_temporary(|| secrets::store_configured(&store, config).boxed_local()).await?;
-        assembly.create_built_in_objects().await?;
-        retry_temporary(|| node_token::reconcile(&assembly.api, config).boxed_local()).await
-    };
-    let creating = unless_removed(quorum, creating.boxed_local()).boxed_local();
+    let mut writes = InitialWrites::new(&assembly);
+    let creating = unless_removed(quorum, writes.attempt().boxed_local()).boxed_local();
     match shutdown.run_until_cancelled(creating).await {
         Some(created) => created?,
         None => return Ok(()),
@@ -113,6 +112,7 @@ async fn serve(
     list.extend(components::with_io(
         &assembly, quorum, listener, tls, kubeconfig, &stop,
     ));
+    list.push(Component::restarting("initial-writes", writes, InitialWrites::finish).finite());
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
     // While this guard lives, `preflight` can use the open store.
     let _serving = crate::start::preflight::Serving::begin(&quorum.store, config);

@@ -122,6 +122,7 @@ impl Schedule {
             let saved = match saved {
                 Ok(saved) => saved,
                 Err(error) => {
+                    let error = crate::full_disk::with_inode_hint(error, &[&self.dir]);
                     let message = format!(
                         "the last scheduled snapshot was not saved: {}",
                         describe(&error)

@@ -24,7 +24,6 @@ use caravel_node_api::{CertificateFeed, LogSearch, NodeFeed, PolicyFeed};
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::Store;
 use caravel_tunnel::Dialer;
-use futures::FutureExt as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,11 +144,6 @@ impl Assembly {
             drop(controllers.queues.of(controller.name));
         }
         Ok(())
-    }
-
-    pub async fn create_built_in_objects(&self) -> Result<()> {
-        retry_temporary(|| bootstrap::bootstrap(&self.api, &self.config, &self.authority).boxed())
-            .await
     }
 }
 

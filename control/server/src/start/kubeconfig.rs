@@ -3,6 +3,7 @@
 //! clients fail over.
 
 use crate::config::{FileAccess, ServerConfig};
+use crate::full_disk;
 use anyhow::{Context, Result};
 use caravel_auth::{Authority, signing_time};
 use caravel_client::{Credential, Kubeconfig, describe};
@@ -27,6 +28,8 @@ pub(crate) struct AdminKubeconfig {
     /// This server's own URL, if the file's main server is the API's virtual IP (`api-address`).
     own_url: Option<String>,
     issued_at: SystemTime,
+    /// Whether the disk was full at the start, so that the file is still that of the previous run.
+    is_outdated: bool,
 }
 
 /// Writes the administrator's kubeconfig, with a newly issued client certificate.
@@ -38,7 +41,7 @@ pub(crate) fn write(
     let issued_at = signing_time::now();
     let issued = authority.issue_admin()?;
     let own_url = config.cluster.api_address.map(|_| config.local_url());
-    let written = AdminKubeconfig {
+    let mut written = AdminKubeconfig {
         path: config.kubeconfig_path(),
         access: config.kubeconfig_access,
         kubeconfig: Kubeconfig {
@@ -55,12 +58,15 @@ pub(crate) fn write(
         },
         own_url,
         issued_at,
+        is_outdated: false,
     };
-    let AdminKubeconfig {
-        path, kubeconfig, ..
-    } = &written;
-    save(path, &kubeconfig.to_yaml()?, written.access)
-        .with_context(|| format!("write the kubeconfig {}", path.display()))?;
+    let path = &written.path;
+    let saved = save(path, &written.kubeconfig.to_yaml()?, written.access)
+        .with_context(|| format!("write the kubeconfig {}", path.display()));
+    match saved {
+        Err(error) if full_disk::is_cause_of(&error) => written.is_outdated = true,
+        saved => saved?,
+    }
     Ok(written)
 }
 
@@ -101,7 +107,8 @@ pub(crate) async fn follow(
                 "the admin kubeconfig cannot be updated: {}",
                 describe(&error)
             );
-            let remedy = "make the file and its directory writable";
+            let remedy =
+                "make the file and its directory writable, and check the free space of their disk";
             tracing::warn!("{message}: {remedy}");
             warning = Some(Warning::problem(message, remedy));
         }
@@ -109,9 +116,11 @@ pub(crate) async fn follow(
 }
 
 impl AdminKubeconfig {
-    /// Whether the CA has changed, or the certificate is due for renewal.
+    /// Whether the file must be written with a new certificate.
     fn is_due(&self, authority: &Authority) -> bool {
-        self.kubeconfig.ca != authority.ca_pem() || signing_time::is_due(self.issued_at)
+        self.is_outdated
+            || self.kubeconfig.ca != authority.ca_pem()
+            || signing_time::is_due(self.issued_at)
     }
 
     fn renew(&mut self, authority: &Authority) -> Result<()> {
@@ -133,6 +142,7 @@ impl AdminKubeconfig {
             .with_context(|| format!("write {}", self.path.display()))?;
         self.kubeconfig = new;
         self.issued_at = issued_at;
+        self.is_outdated = false;
         Ok(())
     }
 

@@ -1,12 +1,10 @@
 //! Maintains the file `node-token`, a join token for the first nodes of a new cluster and for the node of `caravel up`.
 //!
-//! A generated token is valid for a day, as in kubeadm. If it is about to expire when the server
-//! starts, the server revokes it and creates another. The cluster stores only the token's hash. The
-//! file is in `/etc/caravel`, because the data directory is more likely to be copied to other
-//! places.
+//! A generated token is valid for a day, as in kubeadm. A restart does not replace one that has
+//! expired or was deleted. The cluster stores only the token's hash. The file is in `/etc/caravel`,
+//! because the data directory is more likely to be copied to other places.
 
 use crate::config::ServerConfig;
-use crate::quorum::enrollment::Enrollment;
 use crate::quorum::join::revocation;
 use crate::quorum::join::server_token::{configured, parse, with_id};
 use crate::start::bootstrap::ensure;
@@ -14,8 +12,8 @@ use crate::start::kubeconfig;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
-use caravel_auth::UserInfo;
 use caravel_auth::join::{self, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name};
+use caravel_auth::{UserInfo, certificate};
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Secret;
 use std::fs;
@@ -23,17 +21,22 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A token that expires within this many seconds is replaced, so that whoever reads it has time to use it.
+/// If a node needs a token, one that expires within this many seconds is replaced.
 const MIN_REMAINING_SECONDS: u64 = 3600;
 
 /// Reconciles the file. The first case that applies decides:
 ///
 /// 1. The administrator's setting `server-token` is a token with an ID, rather than a bare secret,
 ///    and is not revoked. The file gets that token.
-/// 2. This server is not the cluster's first, and runs no node. The file is deleted.
-/// 3. The file has a generated token with enough time left. The token stays.
-/// 4. A new token is generated.
-pub(crate) async fn reconcile(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
+/// 2. The file has a generated token that is still valid. The token stays.
+/// 3. This start creates the cluster, or the node on this machine must join. A token is generated.
+/// 4. The file is deleted.
+pub(crate) async fn reconcile(
+    api: &Arc<ApiServer>,
+    config: &ServerConfig,
+    is_new_cluster: bool,
+    ca_pem: &str,
+) -> Result<()> {
     let tokens = Tokens {
         client: api
             .internal(UserInfo::apiserver(), None)
@@ -60,20 +63,24 @@ pub(crate) async fn reconcile(api: &Arc<ApiServer>, config: &ServerConfig) -> Re
         tokens.store_server_token(&token).await?;
         return write(&path, &token);
     }
-    let is_first_server =
-        Enrollment::load(&config.etc_dir)?.is_none_or(|enrollment| enrollment.founder);
-    let also_runs_node = config.node_beside;
-    if !is_first_server && !also_runs_node {
-        return tokens.remove_token_file(&path).await;
-    }
+    let must_join = |node_ca: &String| !shares_a_ca(node_ca, ca_pem);
+    let is_needed = is_new_cluster || config.ca_of_node_beside.as_ref().is_some_and(must_join);
     let now = time::now().as_second().unsigned_abs();
+    let until = if is_needed {
+        now + MIN_REMAINING_SECONDS
+    } else {
+        now
+    };
     if let Some(token) = read(&path)?
-        && is_still_usable(tokens.stored(&token).as_ref(), &token, now)
+        && is_valid_until(tokens.stored(&token).as_ref(), &token, until)
     {
         // Keep the token, but update its CA hash: a restore from a backup may have changed the CA.
         return update_ca_hash(&path, api.ca_hash());
     }
     tokens.remove_token_file(&path).await?;
+    if !is_needed {
+        return Ok(());
+    }
     let (expires, description) = (now + join::TTL_HOURS * 3600, "made at a server's start");
     let (token, stored) = join::create(&api.ca_hash(), Scope::Node, Some(expires), description);
     tokens.add(&stored).await?;
@@ -88,12 +95,18 @@ pub(crate) fn update_ca_hash(path: &Path, ca_hash: String) -> Result<()> {
     }
 }
 
-/// Whether a generated token has an expiry, and stays valid for at least [`MIN_REMAINING_SECONDS`] seconds.
-fn is_still_usable(stored: Option<&StoredToken>, token: &JoinToken, now: u64) -> bool {
+/// Whether a node that trusts `node_ca` can use its certificates, or renew them without a token.
+fn shares_a_ca(node_ca: &str, cluster_ca: &str) -> bool {
+    let trusted = certificate::hashes(cluster_ca);
+    certificate::hash_of_first(node_ca).is_some_and(|signer| trusted.contains(&signer))
+}
+
+/// Whether a generated token has an expiry, and is valid at the time `until`.
+fn is_valid_until(stored: Option<&StoredToken>, token: &JoinToken, until: u64) -> bool {
     stored.is_some_and(|stored| {
         is_generated(stored, token)
             && stored.expires.is_some()
-            && stored.admits(&token.secret, now + MIN_REMAINING_SECONDS)
+            && stored.admits(&token.secret, until)
     })
 }
 
@@ -188,9 +201,44 @@ fn write(path: &Path, token: &JoinToken) -> Result<()> {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_deleted_token_is_replaced_only_for_a_node_that_must_join() {
+        use crate::start::simulation::{Nodes, Server};
+        let store = caravel_store::Store::memory().await.unwrap();
+        let server = Server::start(store.clone(), Nodes::default())
+            .await
+            .unwrap();
+        let ca = crate::authority::local(&store).unwrap().unwrap().ca_pem();
+        // Columns: whether the cluster is new, the CA of a node on the machine, and the result.
+        for (is_new_cluster, node_ca, has_token) in [
+            (true, None, true),
+            (false, None, false),
+            (false, Some(ca.as_str()), false),
+            (false, Some(""), true),
+        ] {
+            let etc = tempfile::tempdir().unwrap();
+            let config = ServerConfig {
+                etc_dir: etc.path().into(),
+                data_dir: etc.path().join("data"),
+                ca_of_node_beside: node_ca.map(str::to_owned),
+                ..ServerConfig::default()
+            };
+            let (path, api) = (config.node_token_path(), server.api());
+            let (deleted, _) = join::create(&api.ca_hash(), Scope::Node, None, "");
+            write(&path, &deleted).unwrap();
+            Box::pin(reconcile(&api, &config, is_new_cluster, &ca))
+                .await
+                .unwrap();
+            let token = read(&path).unwrap();
+            assert_eq!(token.is_some(), has_token, "{is_new_cluster} {node_ca:?}");
+            assert_ne!(token, Some(deleted));
+        }
+    }
+
     #[test]
     fn only_a_generated_token_with_enough_time_left_is_kept() {
         let now = 1_000_000;
+        let until = now + MIN_REMAINING_SECONDS;
         let day = now + join::TTL_HOURS * 3600;
         for (name, scope, expires, is_kept) in [
             ("new", Scope::Node, Some(day), true),
@@ -216,16 +264,16 @@ mod tests {
         ] {
             let (token, stored) = join::create("hash", scope, expires, "");
             assert_eq!(
-                is_still_usable(Some(&stored), &token, now),
+                is_valid_until(Some(&stored), &token, until),
                 is_kept,
                 "{name}"
             );
             let (other, _) = join::create("hash", scope, expires, "");
             assert!(
-                !is_still_usable(Some(&stored), &other, now),
+                !is_valid_until(Some(&stored), &other, until),
                 "{name}, with another secret"
             );
-            assert!(!is_still_usable(None, &token, now), "{name}, revoked");
+            assert!(!is_valid_until(None, &token, until), "{name}, revoked");
         }
     }
 }

@@ -4,7 +4,8 @@
 
 use crate::config::ServerConfig;
 use crate::control_loops::executor::ApiExecutor;
-use crate::start::assembly::Assembly;
+use crate::start::assembly::{Assembly, retry_temporary};
+use crate::start::bootstrap::bootstrap;
 use crate::{authority, components};
 use anyhow::Result;
 use caravel_apiserver::ApiServer;
@@ -13,6 +14,7 @@ use caravel_controllers::autoscaling::Api;
 use caravel_store::Store;
 use caravel_supervisor::Statuses;
 use caravel_tunnel::Dialer;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +56,8 @@ impl Server {
                 dialer,
                 admin_service,
             )?);
-            server.create_built_in_objects().await?;
+            let create = || bootstrap(&server.api, &server.config, &server.authority).boxed();
+            retry_temporary(create).await?;
             Ok(Self(server))
         })
     }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use caravel_agent::{DaemonState, Drain};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::of_interface;
-use caravel_bootstrap::{control_plane_label, signals};
+use caravel_bootstrap::{control_plane_label, joining, signals};
 use caravel_client::{Kubeconfig, connect, describe};
 use caravel_exporter::warnings::Warning;
 use caravel_supervisor::Component;
@@ -41,8 +41,10 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
         args.server.bind_address = Ipv6Addr::UNSPECIFIED.into();
     }
     let mut config = server::start_config(args.server)?;
-    // Tell the server that this machine also runs a node.
-    config.node_beside = true;
+    // The server creates a join token only if the node needs one. The node reports a damaged file.
+    let identity = joining::stored(&joining::directory(&args.node.node_data_dir));
+    let ca = identity.ok().flatten().map(|identity| identity.ca);
+    config.ca_of_node_beside = Some(ca.unwrap_or_default());
     Ok(config)
 }
 
@@ -81,13 +83,13 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
         };
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
         let name = node::inputs::name(&args.node)?;
-        let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
+        let identity = joining::identity_file(&args.node.node_data_dir);
         let labeller = control_plane_labeller(kubeconfig, local_url, name, identity);
         let urls = [node_url];
         let joined_node = Box::pin(node::join_and_run(
             args.node,
             &urls,
-            Some(token),
+            token,
             drain,
             &state,
             shutdown.clone(),
@@ -162,12 +164,12 @@ fn node_ip_mismatch(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<Str
 }
 
 /// Waits until this machine's server responds at `url`, and then reads the join token that the
-/// server has written to `token_file`.
+/// server has written to `token_file`, if the node needs one.
 async fn wait_for_join_token(
     kubeconfig: &Path,
     url: &str,
     token_file: &Path,
-) -> anyhow::Result<JoinToken> {
+) -> anyhow::Result<Option<JoinToken>> {
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
         while let Err(error) = ready(kubeconfig, url).await {
@@ -182,10 +184,11 @@ async fn wait_for_join_token(
         let cause = cause.borrow().clone();
         tracing::warn!("the node still waits for this machine's server: {cause}");
     }
-    let text = std::fs::read_to_string(token_file)
-        .with_context(|| format!("read {}", token_file.display()))?;
-    text.parse()
-        .with_context(|| format!("{}", token_file.display()))
+    match std::fs::read_to_string(token_file) {
+        Ok(text) => Ok(text.parse().ok()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("read {}", token_file.display())),
+    }
 }
 
 /// Checks that this machine's own server, at `url`, responds.
