@@ -22,7 +22,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 /// The record's key. It belongs to no API resource, so no API request can read it.
-const KEY: &str = "/registry/caravel/authority/authority";
+pub(crate) const KEY: &str = "/registry/caravel/authority/authority";
 
 #[derive(Serialize, Deserialize)]
 struct Record {

@@ -5,19 +5,22 @@
 //! is *proven*. Old snapshots that may be good are deleted only after a newer one has been proven.
 
 pub(crate) mod last_backup;
+mod lockouts;
+pub(crate) mod manual;
 mod proof;
 mod restore;
 mod retention;
 pub mod s3;
 mod schedule;
 mod scratch;
+mod scrub;
 #[cfg(test)]
 mod tests;
 mod upload;
 mod verify;
 
-pub use proof::Proof;
-pub use restore::{Restore, restore};
+pub use proof::{Proof, is_intact};
+pub use restore::{Restore, Restored, restore};
 pub use s3::S3Config;
 pub(crate) use schedule::{Schedule, follow};
 pub use verify::{Verified, verify};
@@ -42,11 +45,27 @@ pub struct BackupFile {
     pub proof: Proof,
 }
 
-/// The backups in `dir`, oldest first; none if there is no such directory.
+/// The backups in `dir`, oldest first; none if there is no such directory. Each file is read to
+/// its end, because it may have been damaged since its trial restore.
 ///
 /// # Errors
 /// A directory that cannot be read.
-pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
+pub fn list_checked(dir: &Path) -> Result<Vec<BackupFile>> {
+    let mut found = list(dir)?;
+    for file in &mut found {
+        match is_intact(&file.path) {
+            Ok(true) => {}
+            Ok(false) => file.proof = Proof::damaged(),
+            // An unreadable file is not known to be damaged, but neither to restore.
+            Err(_) if file.proof == Proof::Proven => file.proof = Proof::Unchecked,
+            Err(_) => {}
+        }
+    }
+    Ok(found)
+}
+
+/// As [`list_checked`], but with the recorded proofs, and without reading the whole files.
+fn list(dir: &Path) -> Result<Vec<BackupFile>> {
     let files = match fs::read_dir(dir) {
         Ok(files) => files,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

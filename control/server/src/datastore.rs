@@ -210,8 +210,10 @@ impl<'a> Datastore<'a> {
         // numbers.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         // The new cluster must not reuse a revision of an earlier cluster.
+        let overrides = backup.overrides.values().flatten();
+        let revisions = overrides.map(|entry| entry.revision.0);
         backup.first_revision = Some(revision::first(
-            backup.head.revision,
+            revisions.fold(backup.head.revision, u64::max),
             caravel_api::clock::trusted(),
         ));
         // Have the restore return the cluster's settings, so that they can be cached in a file.

@@ -276,9 +276,7 @@ async fn run(
         Command::Member(command) => commands::quorum::member::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Snapshot(command) => commands::quorum::snapshot::run(command)
-            .await
-            .map(|()| ExitCode::SUCCESS),
+        Command::Snapshot(command) => commands::quorum::snapshot::run(command).await,
         Command::Volume(command) => Box::pin(commands::volume::run(command)).await,
         Command::Datastore(command) => commands::quorum::datastore::run(command).await,
         Command::Token(command) => commands::access::token::run(command)

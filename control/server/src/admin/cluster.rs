@@ -13,10 +13,10 @@ mod view;
 
 use crate::authority;
 use crate::backups::last_backup;
+use crate::backups::manual::ManualSnapshots;
 use crate::datastore::rotation;
 use crate::quorum::join::revocation;
 use caravel_auth::join::JoinToken;
-use caravel_client::describe;
 use caravel_peers::membership::{Membership, MembershipError};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
@@ -28,15 +28,15 @@ use caravel_rpc::cluster::v1::{
     PromoteMemberRequest, PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse,
     Replication, RevokeNodeRequest, RevokeNodeResponse, RotateCaRequest, RotateCaResponse,
     RotateKeysRequest, RotateKeysResponse, RotateTokenKeyRequest, RotateTokenKeyResponse,
-    SaveSnapshotRequest, SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo,
+    SaveSnapshotRequest, SaveSnapshotResponse, SealingRequest, SealingResponse,
     TransferLeadershipRequest, TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
 use caravel_store::{Store, Target};
 use diagnosis::Doctor;
+use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt as _, StreamExt as _};
 use recent::RecentMean;
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -69,6 +69,7 @@ pub(crate) struct ClusterService {
     flushes: Arc<RecentMean>,
     /// Runs the checks of `caravel doctor`.
     doctor: Arc<Doctor>,
+    snapshots: ManualSnapshots,
     watches: Arc<Semaphore>,
     /// Stops the watches when the server shuts down.
     stop: CancellationToken,
@@ -89,6 +90,7 @@ impl ClusterService {
             server_token: crate::quorum::join::server_token::configured(config),
             flushes: Arc::default(),
             doctor: Arc::new(Doctor::new(config)),
+            snapshots: ManualSnapshots::new(config),
             watches: Arc::new(Semaphore::new(MAX_WATCHES)),
             stop,
         }
@@ -324,43 +326,12 @@ impl Cluster for ClusterService {
 
     type SaveSnapshotStream = BoxStream<'static, Result<SaveSnapshotResponse, Status>>;
 
-    /// Streams a backup of the datastore in pieces. Only the first message has the `SnapshotInfo`.
     async fn save_snapshot(
         &self,
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let saved = caravel_host::offload(self.store().backup(now_seconds(), None)).await;
-        let (head, mut pieces) = saved.map_err(|error| Status::unavailable(error.to_string()))?;
-        tracing::info!(revision = head.revision, "a snapshot is being saved");
-        let mut info = Some(SnapshotInfo {
-            cluster: head.cluster.clone(),
-            revision: head.revision,
-            objects: head.objects,
-            created: head.created,
-            about_bytes: self.store().status().object_bytes,
-        });
-        let pieces = std::iter::from_fn(move || caravel_host::blocking(|| pieces.next()));
-        let messages = stream::iter(pieces.map(move |piece| {
-            Ok(SaveSnapshotResponse {
-                info: info.take(),
-                piece: piece.to_vec(),
-                ..SaveSnapshotResponse::default()
-            })
-        }));
-        let store = self.store().clone();
-        // Record the time of the last backup only after the client has received the whole snapshot.
-        // This step is chained to the end of the stream, and yields no message.
-        let record_time = async move {
-            if let Err(error) = last_backup::record(&store, &head).await {
-                tracing::warn!(
-                    "the snapshot was saved, but its time was not recorded: {}",
-                    describe(&error)
-                );
-            }
-            None
-        };
-        let record_time = record_time.into_stream().filter_map(std::future::ready);
-        Ok(Response::new(messages.chain(record_time).boxed()))
+        let saving = self.snapshots.save(self.store().clone(), now_seconds());
+        saving.await.map(Response::new)
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {

@@ -1,7 +1,7 @@
 //! Records each server's last backup in the replicated state, so that every server can report it.
 //!
-//! A scheduled backup is recorded once a test restore of it has succeeded, and a manual backup is
-//! recorded once it has been downloaded. The record does not say that the file still exists.
+//! A backup is recorded once a trial restore of it has succeeded, and a manual one has also been
+//! downloaded. The record does not say that the file still exists.
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange};

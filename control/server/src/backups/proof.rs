@@ -5,12 +5,14 @@
 //! snapshot's length and checksum, so it is ignored if a different file later takes the same name.
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 const PROOF_SUFFIX: &str = ".proof";
+const CHECKSUM_BYTES: u64 = 32;
 
 /// Whether a snapshot is known to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +34,10 @@ struct Record {
 }
 
 impl Proof {
+    pub(super) fn damaged() -> Self {
+        Self::Failed("it is damaged: its checksum does not match".to_owned())
+    }
+
     pub(super) fn load(snapshot: &Path) -> Self {
         let text = fs::read(path(snapshot)).unwrap_or_default();
         match (serde_json::from_slice::<Record>(&text), identify(snapshot)) {
@@ -58,6 +64,24 @@ impl Proof {
         };
         caravel_host::files::replace(path(snapshot), serde_json::to_vec(&record)?, 0o600)
     }
+}
+
+/// Whether a snapshot matches the SHA-256 checksum in its last 32 bytes. This needs no key.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn is_intact(snapshot: &Path) -> io::Result<bool> {
+    let file = File::open(snapshot)?;
+    let (mut sum, mut stored) = (Sha256::new(), Vec::new());
+    let length = file.metadata()?.len().saturating_sub(CHECKSUM_BYTES);
+    let mut content = BufReader::new((&file).take(length));
+    while !content.fill_buf()?.is_empty() {
+        let buffered = content.buffer().len();
+        sum.update(content.buffer());
+        content.consume(buffered);
+    }
+    file.take(CHECKSUM_BYTES).read_to_end(&mut stored)?;
+    Ok(sum.finalize()[..] == stored)
 }
 
 /// Deletes the records of snapshots that were deleted or renamed.
@@ -88,7 +112,7 @@ fn identify(snapshot: &Path) -> io::Result<(u64, String)> {
     let file = File::open(snapshot)?;
     let bytes = file.metadata()?.len();
     let mut checksum = [0; 32];
-    file.read_exact_at(&mut checksum, bytes.saturating_sub(32))?;
+    file.read_exact_at(&mut checksum, bytes.saturating_sub(CHECKSUM_BYTES))?;
     Ok((bytes, hex::encode(checksum)))
 }
 

@@ -4,7 +4,7 @@
 //! snapshots beyond the retention count are deleted only when a new snapshot is proven, so the
 //! newest proven one always stays. Earlier snapshots whose trial failed are always deleted.
 
-use super::{BackupFile, Proof, file_name, list, proof};
+use super::{BackupFile, Proof, file_name, list, list_checked, proof};
 use anyhow::{Context as _, Result};
 use caravel_exporter::warnings::Warning;
 use caravel_store::backup::BackupHead;
@@ -14,7 +14,13 @@ use std::time::Duration;
 
 /// Deletes the snapshots in `dir` that are no longer needed now that `newest` has been saved.
 pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usize) -> Result<()> {
-    for old in surplus(&list(dir)?, newest, is_proven, keep) {
+    // Once a new snapshot is proven, a damaged one must not take the place of an older, good one.
+    let found = if is_proven {
+        list_checked(dir)?
+    } else {
+        list(dir)?
+    };
+    for old in surplus(&found, newest, is_proven, keep) {
         tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
         fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
     }

@@ -7,7 +7,7 @@
 //! If there is an S3 bucket, a second loop uploads each new snapshot.
 
 use super::upload::{self, Saved};
-use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
+use super::{Proof, S3Config, file_name, open, retention, scratch, scrub, verify};
 use crate::backups::last_backup;
 use crate::config::ServerConfig;
 use crate::control_loops::event::Recorder;
@@ -49,8 +49,13 @@ pub(crate) struct Schedule {
     bucket: Option<S3Config>,
 }
 
-/// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
+/// Saves the scheduled backups, uploads them if there is a bucket, and checks them. Never returns.
 pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
+    let checking = scrub::follow(schedule.dir.clone(), schedule.interval);
+    tokio::join!(checking, Box::pin(save_and_upload(api, schedule)));
+}
+
+async fn save_and_upload(api: Arc<ApiServer>, schedule: Schedule) {
     // Delete the scratch directories of trial restores that a crash interrupted.
     let parents = schedule.scratch.clone();
     let clean = move || {
@@ -243,9 +248,8 @@ fn run_and_record_trial(
         );
         Ok(())
     };
-    let verified = open(file, keys).and_then(|backup| {
-        verify::run_trial_restore(file, backup, scratch_parents, &mut may_continue)
-    });
+    let verified = open(file, keys)
+        .and_then(|backup| verify::try_file(file, backup, scratch_parents, &mut may_continue));
     let proof = match verified {
         // `unproven` has a reason if no trial was possible, such as a lack of disk space.
         Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),

@@ -120,12 +120,73 @@ async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
     store.shutdown().await;
     let trial_restore = || {
         let backup = open(&file, &config.etc_dir.join("keys"))?;
-        verify::run_trial_restore(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
+        verify::try_file(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
     };
     assert!(trial_restore().unwrap().unproven.is_some());
     let bytes = fs::read(&file).unwrap();
     fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     assert!(trial_restore().is_err());
+}
+
+#[tokio::test]
+async fn a_manual_snapshot_counts_as_the_last_backup_only_if_it_is_proven() {
+    use futures::TryStreamExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let store = open_store(&config).await;
+    save(&config, &store).await;
+    let without_space = ServerConfig {
+        data_dir: dir.path().join("absent"),
+        ..config.clone()
+    };
+    for (config, is_proven) in [(&without_space, false), (&config, true)] {
+        let snapshots = manual::ManualSnapshots::new(config);
+        let stream = snapshots.save(store.clone(), 7).await.unwrap();
+        let messages: Vec<_> = stream.try_collect().await.unwrap();
+        assert_eq!(messages.last().unwrap().proven, is_proven);
+        assert_eq!(last_backup::all(&store.snapshot()).is_empty(), !is_proven);
+        let (file, pieces) = (dir.path().join("saved"), messages.into_iter());
+        fs::write(&file, Vec::from_iter(pieces.flat_map(|one| one.piece))).unwrap();
+        assert!(is_intact(&file).unwrap());
+    }
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_that_is_damaged_later_is_reported_and_displaces_no_good_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.snapshot_retention = 2;
+    let store = open_store(&config).await;
+    let good = save(&config, &store).await.path;
+    let damaged = save(&config, &store).await.path;
+    let mut bytes = fs::read(&damaged).unwrap();
+    let at = bytes.len() - 50;
+    bytes[at] ^= 1;
+    fs::write(&damaged, bytes).unwrap();
+    let listed = list_checked(&config.snapshots()).unwrap();
+    let proofs = Vec::from_iter(listed.into_iter().map(|file| file.proof));
+    assert_eq!(proofs, [Proof::Proven, Proof::damaged()]);
+    let problems = scrub::problems(&config.snapshots());
+    assert!(problems[0].0.contains(damaged.to_str().unwrap()));
+    let newest = save(&config, &store).await.path;
+    assert_eq!(paths(&config), [good, newest]);
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_damaged_key_file_neither_encrypts_nor_proves_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let store = open_store(&config).await;
+    let keys = config.etc_dir.join("keys");
+    let key = fs::read(keys.join("store-1.key")).unwrap();
+    fs::write(keys.join("store-1.key"), [0; 32]).unwrap();
+    let saved = save(&config, &store).await;
+    assert!(matches!(saved.proof, Proof::Failed(_)));
+    fs::write(keys.join("store-1.key"), key).unwrap();
+    verify(&saved.path, &keys, &mut |_, _| ()).unwrap();
+    store.shutdown().await;
 }
 
 #[tokio::test]
@@ -170,11 +231,14 @@ async fn a_restore_on_a_new_machine_needs_the_old_keys() {
 
     let (keys, mut progress) = (old.etc_dir.join("keys"), None);
     options.keys = Some(&keys);
-    let (restored, replaced_store) = restore(&config, options, &mut |done, total| {
+    let restored = restore(&config, options, &mut |done, total| {
         progress = Some((done, total))
     })
     .unwrap();
-    assert_eq!((&restored, replaced_store), (&saved.head, None));
+    assert_eq!(
+        (&restored.head, restored.old_datastore),
+        (&saved.head, None)
+    );
     assert_eq!(progress, Some((1, 1)));
     // The restore has copied the keys, so this machine can now open the old cluster's backups.
     open(&saved.path, &config.etc_dir.join("keys")).unwrap();
@@ -191,4 +255,57 @@ async fn a_restore_on_a_new_machine_needs_the_old_keys() {
         first,
         "a second restore has revisions of its own"
     );
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_revocations_and_rotations_of_the_replaced_datastore() {
+    const NAMESPACE: &str = "/registry/core/namespaces/kube-system";
+    const TOKEN: &str = "/registry/core/secrets/kube-system/join-token-abcdef";
+    const REVOCATION: &str = "/registry/caravel/revocations/stolen";
+    const LATER: &str = "/registry/core/secrets/a/later";
+    let put = |key: &str, uid: &str| Change::Put {
+        key: Key::from(key),
+        expect: Expect::Any,
+        object: Encoded::new(format!(r#"{{"metadata":{{"uid":"{uid}"}}}}"#)).unwrap(),
+    };
+    let ca = crate::authority::KEY;
+    // The expected UIDs are those of the CA, the revocation, the join token and a later Secret.
+    for (cluster, expected) in [
+        ("same", [Some("new"), Some("machine"), None, None]),
+        ("other", [Some("old"), None, Some("token"), None]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let store = open_store(&config).await;
+        let before = [put(NAMESPACE, "same"), put(ca, "old"), put(TOKEN, "token")];
+        store.commit(Txn::new().with_all(before)).await.unwrap();
+        let saved = save(&config, &store).await;
+        let (key, expect) = (Key::from(TOKEN), Expect::Any);
+        let after = [
+            put(NAMESPACE, cluster),
+            put(ca, "new"),
+            put(REVOCATION, "machine"),
+            put(LATER, "later"),
+            Change::Delete { key, expect },
+        ];
+        store.commit(Txn::new().with_all(after)).await.unwrap();
+        store.shutdown().await;
+        let options = Restore {
+            file: &saved.path,
+            keys: None,
+            replace: true,
+        };
+        // The second restore replaces the result of the first.
+        for _ in 0..2 {
+            restore(&config, options, &mut |_, _| ()).unwrap();
+        }
+        let store = open_store(&config).await;
+        let found =
+            [ca, REVOCATION, TOKEN, LATER].map(|key| store.snapshot().entry(&Key::from(key)));
+        let uids = found
+            .each_ref()
+            .map(|entry| Some(entry.as_ref()?.meta.uid.as_str()));
+        assert_eq!(uids, expected, "{cluster}");
+        store.shutdown().await;
+    }
 }

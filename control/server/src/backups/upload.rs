@@ -2,21 +2,18 @@
 //! succeeds or there is a newer backup. Messages for users call a backup a *snapshot*.
 
 use super::s3::{Name, Remote, S3Config};
-use super::{Proof, file_name, list};
+use super::{Proof, file_name, is_intact, list};
 use crate::control_loops::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
 use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;
 use caravel_store::backup::BackupHead;
-use sha2::{Digest as _, Sha256};
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
-const CHECKSUM_BYTES: u64 = 32;
 
 /// A backup on this server's disk.
 #[derive(Clone)]
@@ -110,19 +107,8 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
     remote.expire(&name).await
 }
 
-/// Verifies the SHA-256 checksum in a backup's last 32 bytes. Uploading a damaged backup would let
-/// retention delete a good one.
+/// Uploading a damaged backup would let retention delete a good one.
 fn check(path: &Path) -> Result<()> {
-    let file = std::fs::File::open(path)?;
-    let (mut sum, mut stored) = (Sha256::new(), Vec::new());
-    let length = file.metadata()?.len().saturating_sub(CHECKSUM_BYTES);
-    let mut content = BufReader::new((&file).take(length));
-    while !content.fill_buf()?.is_empty() {
-        let buffered = content.buffer().len();
-        sum.update(content.buffer());
-        content.consume(buffered);
-    }
-    file.take(CHECKSUM_BYTES).read_to_end(&mut stored)?;
-    ensure!(sum.finalize()[..] == stored, "it is damaged");
+    ensure!(is_intact(path)?, "it is damaged");
     Ok(())
 }

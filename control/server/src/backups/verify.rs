@@ -30,14 +30,15 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
         backup.head.scheduled_by.is_some() && file.ends_with(file_name(&backup.head));
     let parents = scratch_parents(file);
     let total = backup.head.objects;
-    let verified = run_trial_restore(file, backup, &parents, &mut |objects| {
+    let verified = try_file(file, backup, &parents, &mut |objects| {
         progress(objects, total);
         Ok(())
     });
     let proof = match &verified {
         Ok(verified) => verified.unproven.is_none().then_some(Proof::Proven),
         // After a failure, only withdraw an earlier proof. Recording the failure would make the
-        // server delete the snapshot, although the fault may be this machine's.
+        // server delete the snapshot, although the fault may be this machine's. A listing finds
+        // damage by itself.
         Err(_) => (Proof::load(file) == Proof::Proven).then_some(Proof::Unchecked),
     };
     if is_scheduled && let Some(proof) = proof {
@@ -66,9 +67,21 @@ fn scratch_parents(file: &Path) -> Vec<PathBuf> {
     parents
 }
 
+/// As [`run_trial_restore`], for the `backup` that is read from `file`.
+pub(super) fn try_file(
+    file: &Path,
+    backup: Backup<'_>,
+    parents: &[PathBuf],
+    progress: &mut dyn FnMut(u64) -> Result<()>,
+) -> Result<Verified> {
+    let verifying = || format!("verify {}", file.display());
+    let bytes = std::fs::metadata(file).with_context(verifying)?.len();
+    run_trial_restore(bytes, backup, parents, progress).with_context(verifying)
+}
+
 /// Runs a trial restore in the first of the directories `parents` that has enough space. If none
 /// has enough, `backup` is only read through to check for damage. An error from `progress` stops
-/// the trial.
+/// the trial. `bytes` is the size of the snapshot.
 ///
 /// ```text
 /// the trial succeeds                   Ok, and `unproven` is None
@@ -76,14 +89,12 @@ fn scratch_parents(file: &Path) -> Vec<PathBuf> {
 /// the snapshot is damaged or unusable  Err
 /// ```
 pub(super) fn run_trial_restore(
-    file: &Path,
+    bytes: u64,
     mut backup: Backup<'_>,
     parents: &[PathBuf],
     progress: &mut dyn FnMut(u64) -> Result<()>,
 ) -> Result<Verified> {
-    let verifying = || format!("verify {}", file.display());
     let head = backup.head.clone();
-    let bytes = std::fs::metadata(file).with_context(verifying)?.len();
     let mut obstacles = Vec::new();
     let scratch = create_scratch(parents, bytes, &mut obstacles);
     if let Some(scratch) = scratch {
@@ -118,12 +129,12 @@ pub(super) fn run_trial_restore(
                 anyhow!("write {}: {error}", scratch.path().display())
             }
             // Any other error is a failed trial.
-            (Err(error), _) => return Err(error).with_context(verifying),
+            (Err(error), _) => return Err(error.into()),
         };
         obstacles.push(describe(&obstacle));
     }
     // No trial could finish. Check the part of the file that no trial has read.
-    backup.read_to_end().with_context(verifying)?;
+    backup.read_to_end()?;
     let reason = format!(
         "there is no space for a trial restore: {}",
         obstacles.join("; ")

@@ -19,7 +19,7 @@ pub(crate) mod issuer;
 pub(crate) mod refusals;
 mod renewal;
 pub(crate) mod revocation;
-mod secret_records;
+pub(crate) mod secret_records;
 pub(crate) mod secrets;
 pub(crate) mod server_token;
 

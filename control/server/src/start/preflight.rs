@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use caravel_auth::join::JoinToken;
 use caravel_host::PerHost;
 use caravel_store::Store;
-use caravel_store::keys::KeyRing;
+use caravel_store::keys::{KeyError, KeyRing};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -95,8 +95,7 @@ pub fn check_open_store() -> Result<()> {
     for (id, key) in in_use {
         ensure!(
             on_disk.contains(&(id, key)),
-            "encryption key {id} in {} is missing or was replaced. Restore that directory from a backup or another server",
-            open.keys.display()
+            KeyError::Wrong(open.keys.join(format!("store-{id}.key")), id)
         );
     }
     Ok(())

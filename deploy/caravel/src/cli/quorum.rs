@@ -87,12 +87,15 @@ pub enum MemberCommand {
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Save a snapshot of the cluster's state to a file, encrypted with the cluster's keys.
+    /// Save a snapshot of the cluster's state to a file, encrypted with the cluster's keys, and prove it by a trial restore. Exits with 3 if no trial is possible.
     Save {
         #[command(flatten)]
         admin: AdminArgs,
         /// File to write. Default: caravel-SECONDS-REVISION.snapshot in the current directory. With --s3 it is also uploaded.
         file: Option<PathBuf>,
+        /// Directory of the cluster's encryption keys, to prove the snapshot on this machine if the server cannot.
+        #[arg(long, default_value = "/etc/caravel/keys", value_name = "DIR")]
+        keys: PathBuf,
         #[command(flatten)]
         location: Box<Location>,
     },
@@ -111,7 +114,7 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         location: Box<Location>,
     },
-    /// Verify a snapshot: restore it to a temporary directory, in TMPDIR or /var/tmp, and open the result.
+    /// Verify a snapshot: restore it to a temporary directory, in TMPDIR or /var/tmp, and open the result. Exits with 3 if there is no space for that.
     Verify {
         /// Snapshot file; with --s3, its name in the bucket.
         file: PathBuf,

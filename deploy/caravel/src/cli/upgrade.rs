@@ -47,6 +47,9 @@ pub struct ApplyArgs {
     /// Where to save the snapshot. By default, and if this file exists, it is a new file in the current directory.
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
+    /// Directory of the cluster's encryption keys, to prove the snapshot on this machine if the server cannot.
+    #[arg(long, default_value = "/etc/caravel/keys", value_name = "DIR")]
+    pub keys: PathBuf,
     /// Time for a machine to return with the new binary, after which it is rolled back. From 10s to 1h.
     #[arg(long, default_value = "5m", value_parser = timeout, value_name = "DURATION")]
     pub timeout: Duration,

@@ -98,7 +98,7 @@ impl Defaults<'_> {
                     self.server_path("snapshot-dir").or_else(in_data_dir),
                 ));
             }
-            ["snapshot", "verify"] if !self.is_given("keys") => {
+            ["snapshot", "save" | "verify"] | ["upgrade", "apply"] if !self.is_given("keys") => {
                 let keys = self.server_path("etc-dir").map(|etc| etc.join("keys"));
                 flags.extend(path_flag("keys", keys));
             }

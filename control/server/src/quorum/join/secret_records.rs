@@ -10,7 +10,7 @@ use serde_json::json;
 
 /// This prefix belongs to no API resource, so nobody can read a hash through the API and then guess
 /// the secret offline.
-const PREFIX: &str = "/registry/caravel/join-secrets/";
+pub(crate) const PREFIX: &str = "/registry/caravel/join-secrets/";
 
 #[derive(Deserialize)]
 struct Record {

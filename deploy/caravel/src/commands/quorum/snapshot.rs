@@ -9,23 +9,41 @@ use crate::commands::progress::{self, Progress, mib};
 use crate::commands::quorum::member;
 use crate::daemons::server;
 use anyhow::Context as _;
+use caravel_diagnostics::plain::plain;
 use caravel_rpc::cluster::v1::{SaveSnapshotRequest, SnapshotInfo};
 use caravel_server::backups::s3::{Name, Remote, Stored};
-use caravel_server::backups::{self, Proof, Restore, S3Config};
+use caravel_server::backups::{self, Proof, Restore, Restored, S3Config};
 use caravel_store::backup::BackupHead;
 use serde_json::json;
 use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
-pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
+/// The exit status if a snapshot is intact, but no trial restore was possible.
+const UNPROVEN: u8 = 3;
+
+/// A snapshot that was written to a file.
+pub struct Saved {
+    head: BackupHead,
+    pub path: PathBuf,
+    /// The reason why no trial restore has succeeded, unless one has.
+    pub unproven: Option<String>,
+}
+
+pub async fn run(command: SnapshotCommand) -> anyhow::Result<ExitCode> {
     match command {
         SnapshotCommand::Save {
             admin,
             file,
+            keys,
             location,
         } => {
             let bucket = location.into_config()?;
-            let (head, path) = save_to(&admin, file).await?;
+            let Saved {
+                head,
+                path,
+                unproven,
+            } = save_to(&admin, file, keys).await?;
             println!("{}", path.display());
             if let Some(bucket) = bucket {
                 let name = Name::new(&head, None);
@@ -33,6 +51,10 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 let uploaded = Box::pin(upload).await;
                 uploaded.with_context(|| format!("the snapshot is only in {}", path.display()))?;
                 println!("{}", bucket.url(&name.to_string()));
+            }
+            if let Some(reason) = unproven {
+                eprintln!("The snapshot is saved and intact, but not proven: {reason}");
+                return Ok(ExitCode::from(UNPROVEN));
             }
         }
         SnapshotCommand::List {
@@ -46,9 +68,9 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                     Output::Table => print!("{}", s3_table(&stored)),
                     Output::Json => println!("{:#}", s3_json_output(&bucket, &stored)),
                 }
-                return Ok(());
+                return Ok(ExitCode::SUCCESS);
             }
-            let found = backups::list(&dir)?;
+            let found = backups::list_checked(&dir)?;
             match output {
                 Output::Table => print!("{}", table(&found)),
                 Output::Json => println!("{:#}", json_output(&found)),
@@ -65,13 +87,14 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             });
             let verified = verified.await?;
             let summary = summarize(&verified.head);
-            match verified.unproven {
-                None => eprintln!("The snapshot is valid: {summary}"),
-                Some(reason) => eprintln!(
-                    "warning: the snapshot is intact ({summary}), but not proven, because {reason}. Set TMPDIR to a writable directory with more space"
-                ),
+            if let Some(reason) = verified.unproven {
+                eprintln!(
+                    "The snapshot is intact ({summary}), but not proven, because {reason}. Set TMPDIR to a writable directory with more space"
+                );
+                return Ok(ExitCode::from(UNPROVEN));
             }
-            // Scripts match this line. "whole" means that the snapshot is intact.
+            eprintln!("The snapshot is valid: {summary}");
+            // Scripts match this line. "whole" means that the snapshot is proven.
             if !std::io::stdout().is_terminal() {
                 println!("whole: {summary}");
             }
@@ -94,17 +117,28 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 };
                 backups::restore(&config, request, &mut restore_progress())
             });
-            let (head, old_datastore) = restored.await?;
-            println!("restored: {}", summarize(&head));
-            if let Some(old_datastore) = old_datastore {
-                println!("the old datastore is now {}", old_datastore.display());
-            }
-            println!(
-                "start this server (on a new machine: `caravel install server`, or `caravel install up` to run pods there too). For each other server, move its data directory away and run the command that `caravel member add` prints"
-            );
+            report(&restored.await?);
         }
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
+}
+
+fn report(restored: &Restored) {
+    println!("restored: {}", summarize(&restored.head));
+    if let Some(old_datastore) = &restored.old_datastore {
+        println!("the old datastore is now {}", old_datastore.display());
+    }
+    match &restored.kept {
+        Ok(kept) => kept
+            .iter()
+            .for_each(|what| println!("kept from the old datastore: {what}")),
+        Err(reason) => eprintln!(
+            "warning: {reason}, so the CA, the token key, the join tokens and the revocations are those of the snapshot. Repeat every rotation and revocation since then"
+        ),
+    }
+    println!(
+        "start this server (on a new machine: `caravel install server`, or `caravel install up` to run pods there too). For each other server, move its data directory away and run the command that `caravel member add` prints"
+    );
 }
 
 /// Returns the path of the snapshot `file`. With a `bucket`, the snapshot is first downloaded from
@@ -122,22 +156,43 @@ async fn fetch(
     Ok(Box::new(Box::pin(remote.download(&name)).await?))
 }
 
-/// Saves a snapshot to `file`, or under a generated name in the current directory.
+/// Saves a snapshot to `file`, or under a generated name in the current directory. If the server
+/// cannot prove it, this machine tries, with the encryption keys in the directory `keys`.
 pub async fn save_to(
     admin: &AdminArgs,
     file: Option<PathBuf>,
-) -> anyhow::Result<(BackupHead, PathBuf)> {
+    keys: PathBuf,
+) -> anyhow::Result<Saved> {
     let (_, mut client) = member::connect(admin).await?;
     let response = client.save_snapshot(SaveSnapshotRequest {}).await;
     let response = response.map_err(|status| member::refused(&status))?;
-    save(response.into_inner(), file).await
+    let mut saved = save(response.into_inner(), file).await?;
+    let (path, on_server) = (saved.path.clone(), saved.unproven.take());
+    saved.unproven = caravel_host::spawn_blocking(move || {
+        let is_intact = backups::is_intact(&path);
+        anyhow::ensure!(
+            is_intact.with_context(|| format!("read {}", path.display()))?,
+            "{} differs from what the server sent: check its disk",
+            path.display()
+        );
+        let Some(on_server) = on_server else {
+            return Ok(None);
+        };
+        let here = match backups::verify(&path, &keys, &mut restore_progress()) {
+            Ok(verified) => verified.unproven,
+            Err(error) => Some(caravel_client::describe(&error)),
+        };
+        Ok(here.map(|here| format!("on the server, {on_server}. On this machine, {here}")))
+    })
+    .await?;
+    Ok(saved)
 }
 
 /// Writes the streamed snapshot to a file, which appears only once it is complete.
 async fn save(
     mut stream: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
     file: Option<PathBuf>,
-) -> anyhow::Result<(BackupHead, PathBuf)> {
+) -> anyhow::Result<Saved> {
     let next = stream.message().await;
     let first = next
         .map_err(|status| member::refused(&status))?
@@ -150,6 +205,7 @@ async fn save(
     let mut out = caravel_host::files::Replacement::new(&path, 0o600).with_context(writing)?;
     let (mut bytes, mut progress) = (0, Progress::begin());
     let mut piece = first.piece;
+    let mut unproven = Some("no trial restore ran".to_owned());
     loop {
         out.write_all(&piece).with_context(writing)?;
         bytes += piece.len();
@@ -160,7 +216,14 @@ async fn save(
             format!("saving revision {revision}, {objects} objects: about {amount}")
         });
         match stream.message().await {
-            Ok(Some(next)) => piece = next.piece,
+            Ok(Some(next)) => {
+                piece = next.piece;
+                if next.proven {
+                    unproven = None;
+                } else if !next.unproven_reason.is_empty() {
+                    unproven = Some(plain(&next.unproven_reason).to_string());
+                }
+            }
             Ok(None) => break,
             Err(status) => return Err(member::refused(&status)),
         }
@@ -173,7 +236,11 @@ async fn save(
         mib(bytes as u64),
         summarize(&head_of(&info))
     );
-    Ok((head_of(&info), path))
+    Ok(Saved {
+        head: head_of(&info),
+        path,
+        unproven,
+    })
 }
 
 fn head_of(info: &SnapshotInfo) -> BackupHead {

@@ -1,7 +1,7 @@
 //! `caravel upgrade apply`: upgrades every machine through the API (ADR 57).
 //!
 //! 1. Query each machine (`survey`), and run the new binary's `upgrade check` (`programs`).
-//! 2. Decide which machines to upgrade (`plan`), prompt the user, and save a datastore snapshot.
+//! 2. Decide which machines to upgrade (`plan`), prompt the user, and save and prove a snapshot.
 //! 3. Upload the binary to all of those machines (`distribute`).
 //! 4. Restart the servers one at a time, and then the nodes (`Upgrade::restart_all`).
 //!
@@ -64,9 +64,15 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
         if let Some(earlier) = file.take_if(|file| file.exists()) {
             println!("{} exists, and is kept", earlier.display());
         }
-        let saved = snapshot::save_to(&args.admin, file).await;
-        let (_, path) = saved.context("nothing was changed, because the snapshot failed")?;
-        println!("Saved the snapshot {}", path.display());
+        let saved = snapshot::save_to(&args.admin, file, args.keys.clone()).await;
+        let saved = saved.context("nothing was changed, because the snapshot failed")?;
+        if let Some(reason) = saved.unproven {
+            anyhow::bail!(
+                "nothing was changed, because the snapshot {} is the way back, and is not proven: {reason}",
+                saved.path.display()
+            );
+        }
+        println!("Saved and proved the snapshot {}", saved.path.display());
         let upgrade = Upgrade {
             args,
             client,
