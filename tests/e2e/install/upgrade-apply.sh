@@ -111,7 +111,18 @@ if is_long_run; then
   lab start node-2
 fi
 eventually 60 apply "$new" --dry-run
-has "$(apply "$new")" 'All machines run this build'
+kubectl annotate pods --all caravel.io/fencing=lease > /dev/null
+fenced_node=${nodes[-1]}
+coverage() { kubectl get lease "$fenced_node" --namespace kube-node-lease --output 'jsonpath={.metadata.annotations}'; }
+fenced=$(kubectl get pods --field-selector "spec.nodeName=$fenced_node" --output 'jsonpath={.items[0].metadata.uid}')
+eventually 60 shows "$fenced" coverage
+apply "$new" > "$work/last" 2>&1 &
+watch_shows 300 fencing-suspended=true kubectl get pods --show-labels
+wait $! || die "$(< "$work/last")"
+has "$(< "$work/last")" 'Saved and proved the snapshot'
+has "$(< "$work/last")" 'All machines run this build'
+eventually 60 shows "$fenced" coverage
+lacks fencing-suspended kubectl get pods --show-labels
 for host in "${hosts[@]}"; do
   runs "$host" "$LAB/hosts/$host/bin/caravel"
   cmp "$new" "$LAB/hosts/$host/bin/caravel"

@@ -11,6 +11,7 @@
 
 mod client;
 mod distribute;
+mod fencing;
 mod plan;
 mod programs;
 mod restart;
@@ -22,6 +23,7 @@ use crate::commands::quorum::{member, snapshot};
 use anyhow::Context as _;
 use caravel_client::describe;
 use client::Client;
+use fencing::Nodes;
 use futures::StreamExt as _;
 use plan::{Machine, Plan};
 use programs::Programs;
@@ -56,7 +58,10 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let pending = plan.pending();
-    if !pending.is_empty() {
+    if pending.is_empty() {
+        // An earlier run may have been killed during its last restart.
+        fencing::resume(&client, Nodes::All).await?;
+    } else {
         confirm(&args, pending.len())?;
         // Never overwrite the snapshot of an interrupted run: it is the only one that the old
         // binary can certainly restore. The new snapshot then gets the default name.
@@ -82,10 +87,16 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
         // Upload the new binary to every machine before any is restarted.
         let distributed = distribute::to_all(&upgrade, &pending).await;
         distributed.context("no machine was restarted")?;
-        tokio::select! {
-            restarted = upgrade.restart_all(pending) => restarted?,
-            Ok(()) = tokio::signal::ctrl_c() => anyhow::bail!(INTERRUPTED),
+        let restarted = tokio::select! {
+            restarted = Box::pin(upgrade.restart_all(pending)) => restarted,
+            Ok(()) = tokio::signal::ctrl_c() => Err(anyhow::anyhow!(INTERRUPTED)),
+        };
+        let resumed = fencing::resume(&upgrade.client, Nodes::All).await;
+        if let (Err(_), Err(error)) = (&restarted, &resumed) {
+            upgrade.report(&describe(error));
         }
+        restarted?;
+        resumed.context(RESUME)?;
     }
     println!("{}", plan.summary()?);
     Ok(ExitCode::SUCCESS)
@@ -110,6 +121,16 @@ impl Upgrade {
         println!("{line}");
     }
 
+    /// Restarts one machine. Its fenced pods keep running, however long that takes.
+    async fn restart(&self, machine: &Machine, position: &str) -> anyhow::Result<()> {
+        let nodes = Nodes::affected_by(machine, &self.client).await?;
+        fencing::suspend(&self.client, nodes).await?;
+        Box::pin(restart::run(self, machine, position)).await?;
+        // The end of the upgrade retries a failure, and reports it.
+        _ = fencing::resume(&self.client, nodes).await;
+        Ok(())
+    }
+
     /// Restarts the followers, then the leader, then the nodes. After a failure, only the restarts
     /// in progress are completed.
     async fn restart_all(&self, pending: Vec<&Machine>) -> anyhow::Result<()> {
@@ -117,7 +138,7 @@ impl Upgrade {
         let restart = async |machine: &Machine| {
             let began = Instant::now();
             let position = format!("[{}/{total}]", done.get() + 1);
-            let restarted = restart::run(self, machine, &position).await;
+            let restarted = self.restart(machine, &position).await;
             restarted.with_context(|| machine.to_string())?;
             done.set(done.get() + 1);
             let (done, seconds) = (done.get(), began.elapsed().as_secs());
