@@ -29,6 +29,6 @@ pub use control_loops::volumes::claim_repository;
 pub use datastore::{import, reset, salvage, stored_objects};
 pub use quorum::contact::QuorumContact;
 pub use start::preflight;
-pub use start::run;
 #[cfg(any(test, feature = "simulation"))]
 pub use start::simulation;
+pub use start::{AUTHENTICATION_COPY, run};

@@ -34,6 +34,8 @@ use std::time::Instant;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
+/// The file in the data directory with the last valid content of `authentication-config`.
+pub const AUTHENTICATION_COPY: &str = "authentication.last-valid";
 const LISTEN_BACKLOG: u32 = 1024;
 
 /// Runs a server until `shutdown`.
@@ -53,6 +55,10 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     // Report invalid metrics rules before anything is started.
     gathering::adapter(&config.metrics, Arc::default())?;
     create_directories(&config)?;
+    if !config.authentication.has_file() {
+        // An outdated copy must not return when the setting does. Usually there is none.
+        _ = std::fs::remove_file(config.data_dir.join(AUTHENTICATION_COPY));
+    }
     // Even if the clock has gone back, no new certificate may be dated before this server's last
     // one.
     authority::renewal::restore_signing_time(&config.etc_dir);

@@ -193,7 +193,11 @@ is "$(code /api --header "Authorization: Bearer $(IDP=two provider token "{\"iss
 configure 'del a["claimMappings"]["username"]["prefix"]'
 eventually 60 logged 'jwt[0].claimMappings.username.prefix: Required value'
 whoami "$other" > /dev/null
+lab stop server-1
+lab start server-1
+eventually 120 whoami "$other"
+eventually 60 shows 'its last valid version applies' "$CARAVEL" doctor
 configure pass
 eventually 60 shows 401 code /api --header "Authorization: Bearer $other"
 whoami "$token" > /dev/null
-ok "a reload adds and removes an issuer; a broken change keeps the previous configuration"
+ok "a reload adds and removes an issuer; a broken change keeps the previous configuration, also after a restart"

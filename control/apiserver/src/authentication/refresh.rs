@@ -42,6 +42,9 @@ pub(crate) async fn run(authentication: &OidcAuthenticator, outbound: &Outbound)
             refreshing.await;
             return;
         };
+        if let Err(error) = caravel_host::blocking(|| file.save_copy()) {
+            tracing::warn!(%error, "no copy of the valid authentication config is kept");
+        }
         let reloading = pin!(reload(authentication, file));
         let first_finished = future::select(refreshing, reloading).await;
         // `refreshing` finishes first only if there are no providers. Keep watching the file then.
@@ -92,7 +95,7 @@ async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
                 let message = format!("the authentication config {path} is not in use: {error}");
                 warning.replace(Warning::problem(
                     message,
-                    "correct the file: the server will not start with it",
+                    "correct the file. Until then, its last valid version applies",
                 ));
             }
         }

@@ -20,6 +20,24 @@ const MAX_FILE: u64 = 8 << 20;
 pub(crate) struct ConfigFile {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
+    /// The file that holds the last valid content, after `path` and a zero byte.
+    copy: PathBuf,
+}
+
+impl ConfigFile {
+    /// Keeps the current content, which must be valid, for a start that finds the file invalid.
+    pub fn save_copy(&self) -> std::io::Result<()> {
+        let content = [&header(&self.path)[..], &self.bytes].concat();
+        if std::fs::read(&self.copy).is_ok_and(|saved| saved == content) {
+            return Ok(());
+        }
+        caravel_host::files::replace(&self.copy, content, 0o600)
+    }
+}
+
+/// The start of the copy of `path`. It keeps the copy from standing in for another file.
+fn header(path: &Path) -> Vec<u8> {
+    [path.as_os_str().as_encoded_bytes(), b"\0"].concat()
 }
 
 /// The OIDC providers and the web UI's sign-in options. The default has no provider and allows
@@ -69,15 +87,37 @@ impl AuthenticationSettings {
         Self::new(flags.into(), algorithms?, None)
     }
 
-    /// Reads an AuthenticationConfiguration file. The server reloads the file when it changes.
-    pub fn from_file(path: &Path) -> Result<Self, AuthenticationError> {
+    /// Reads an AuthenticationConfiguration file. The server reloads the file when it changes, and
+    /// keeps the last valid content in `copy`. That content is used if the file is not valid now,
+    /// as it would be without a restart. The first reload then reports the file.
+    pub fn from_file(path: &Path, copy: &Path) -> Result<Self, AuthenticationError> {
         let failed = |why: String| AuthenticationError::Load(path.to_owned(), why);
+        let load = |bytes: Vec<u8>| {
+            let config = parse(&bytes).map_err(failed)?;
+            let (path, copy) = (path.to_owned(), copy.to_owned());
+            Self::new(
+                config,
+                ALGORITHMS.into(),
+                Some(ConfigFile { path, bytes, copy }),
+            )
+        };
         let mut bytes = Vec::new();
-        std::fs::File::open(path)
+        let read = std::fs::File::open(path)
             .and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes))
-            .map_err(|error| failed(error.to_string()))?;
-        let (config, path) = (parse(&bytes).map_err(failed)?, path.to_owned());
-        Self::new(config, ALGORITHMS.into(), Some(ConfigFile { path, bytes }))
+            .map_err(|error| failed(error.to_string()));
+        read.and_then(|_| load(bytes)).or_else(|error| {
+            let saved = std::fs::read(copy).unwrap_or_default();
+            let last_valid = saved.strip_prefix(&header(path)[..]);
+            last_valid
+                .and_then(|bytes| load(bytes.to_vec()).ok())
+                .ok_or(error)
+        })
+    }
+
+    /// Whether the settings come from an AuthenticationConfiguration file.
+    #[must_use]
+    pub fn has_file(&self) -> bool {
+        self.file.is_some()
     }
 
     fn new(

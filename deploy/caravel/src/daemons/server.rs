@@ -70,7 +70,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         given => given,
     };
     let config = ServerConfig {
-        data_dir: args.server_data_dir,
+        data_dir: args.server_data_dir.clone(),
         etc_dir: args.etc_dir,
         listen: SocketAddr::new(bind, args.https_listen_port),
         advertise,
@@ -91,7 +91,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         },
         scheduler: caravel_scheduler::Config::load(args.scheduler_config.as_deref())?.into(),
         audit_log: args.audit.into_log()?,
-        authentication: args.sign_in.into_settings()?,
+        authentication: args.sign_in.into_settings(&args.server_data_dir)?,
         acme: args.acme.into_config()?,
         snapshot_s3: args.s3.into_config()?,
         ui: crate::commands::inspect::ui::embedded::config(),

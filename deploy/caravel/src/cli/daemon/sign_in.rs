@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::oidc::OidcFlags;
-use caravel_server::AuthenticationSettings;
+use caravel_server::{AUTHENTICATION_COPY, AuthenticationSettings};
 use std::path::{Path, PathBuf};
 
 #[derive(clap::Args, Debug, Clone)]
@@ -82,13 +82,16 @@ fn read(path: &Path, what: &str) -> anyhow::Result<String> {
 }
 
 impl SignInArgs {
-    pub fn into_settings(self) -> anyhow::Result<AuthenticationSettings> {
+    /// `data_dir` is the server's data directory.
+    pub fn into_settings(self, data_dir: &Path) -> anyhow::Result<AuthenticationSettings> {
         let has_oidc_flags = self.oidc != OidcArgs::default();
         let mut settings = match (self.authentication_config, has_oidc_flags) {
             (Some(_), true) => {
                 bail!("authentication-config file and oidc-* flags are mutually exclusive")
             }
-            (Some(path), false) => AuthenticationSettings::from_file(&path)?,
+            (Some(path), false) => {
+                AuthenticationSettings::from_file(&path, &data_dir.join(AUTHENTICATION_COPY))?
+            }
             (None, true) => AuthenticationSettings::from_flags(self.oidc.into_flags()?)?,
             (None, false) => AuthenticationSettings::default(),
         };

@@ -104,7 +104,7 @@ fn load_node_files(settings: &NodeSettings) -> anyhow::Result<()> {
 
 fn load_server_files(args: ServerArgs) -> anyhow::Result<()> {
     args.audit.into_log()?;
-    args.sign_in.into_settings()?;
+    args.sign_in.into_settings(&args.server_data_dir)?;
     args.s3.into_config()?;
     args.metrics.into_config().check()?;
     caravel_scheduler::Config::load(args.scheduler_config.as_deref())?;
