@@ -4,6 +4,7 @@ import {
   conceal,
   entriesOf,
   fromBase64,
+  hasPlaceholders,
   type Keyed,
   lineEndingOf,
   patchOf,
@@ -11,7 +12,7 @@ import {
   restore,
   toBase64,
 } from "../src/data/values";
-import { parseManifests, rewrite } from "../src/yaml/documents";
+import { parseManifests, rewrite, withStoredValues } from "../src/yaml/documents";
 import { newDraft, withText } from "../src/yaml/draft";
 import { toYaml } from "../src/yaml/manifest";
 import { fieldsIn, typingAt } from "../src/yaml/outline";
@@ -51,8 +52,36 @@ test("hidden values are not in the YAML, and come back after an edit", () => {
   assert.match(text, /note: visible/);
   const edited = (yaml: string) => restore(parseManifests(yaml)[0]?.object ?? {}, original);
   assert.equal(toYaml(edited(text)), toYaml(original));
-  assert.throws(() => edited(text.replace("  a:", "  toString:")), /renamed key/);
+  assert.throws(() => edited(text.replace("  a:", "  toString:")), /placeholder for the value of toString/);
   assert.deepEqual(conceal(secret({ a: "bmV3", b: "bmV3" }), original).data, { a: "(hidden, changed)", b: "(hidden)" });
+});
+
+test("a placeholder becomes the stored value, or is refused", () => {
+  const metadata = { resourceVersion: "7" };
+  const stored = {
+    metadata: { ...metadata, annotations: { copy: "{}" } },
+    data: { a: "YQ==" },
+    binaryData: { b: "AA==" },
+  };
+  const cases: [string, string, object | RegExp][] = [
+    ["ConfigMap", "data: {a: (hidden), c: new}", { data: { a: "YQ==", c: "new" } }],
+    ["ConfigMap", "binaryData: {b: (hidden)}", { binaryData: { b: "AA==" } }],
+    ["ConfigMap", 'data: {a: "(hidden)\\n"}', { data: { a: "YQ==" } }],
+    ["Secret", "data: {a: (hidden)}", { data: { a: "YQ==" } }],
+    ["Secret", "stringData: {a: (hidden), c: new}", { stringData: { c: "new" }, data: { a: "YQ==" } }],
+    ["Secret", "metadata: {annotations: {copy: (hidden)}}", { metadata: { annotations: { copy: "{}" }, ...metadata } }],
+    ["Secret", "stringData: {c: (hidden)}", /placeholder for the value of c/],
+    ["ConfigMap", "data: {b: (hidden)}", /placeholder for the value of b/],
+    ["ConfigMap", 'data: {a: "(hidden, changed)"}', /placeholder for the value of a/],
+  ];
+  for (const [kind, fields, expected] of cases) {
+    const manifest = parseManifests(`{apiVersion: v1, kind: ${kind}, ${fields}}`)[0] ?? assert.fail();
+    assert.ok(hasPlaceholders(manifest.object), fields);
+    assert.deepEqual(plainTextKeys(manifest.object), []);
+    assert.throws(() => withStoredValues(manifest, {}), /placeholder/);
+    if (expected instanceof RegExp) assert.throws(() => withStoredValues(manifest, stored), expected);
+    else assert.equal(withStoredValues(manifest, stored), toYaml({ apiVersion: "v1", kind, metadata, ...expected }));
+  }
 });
 
 test("plain text in a Secret's data is noticed", () => {

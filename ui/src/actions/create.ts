@@ -1,9 +1,10 @@
 // Creates or applies the objects of a text in their order, as kubectl does: one that is refused does not stop the others.
 
-import { asApiError, send, sleep } from "../api/client";
+import { asApiError, request, send, sleep } from "../api/client";
 import { discover } from "../api/discovery";
 import { byKind, type Catalog, groupOf, type KubeObject, pathOf } from "../api/resources";
-import type { Manifest } from "../yaml/documents";
+import { hasPlaceholders } from "../data/values";
+import { type Manifest, withStoredValues } from "../yaml/documents";
 
 /** How often discovery is repeated for a kind whose CRD was just created. */
 const CRD_ATTEMPTS = 30;
@@ -36,8 +37,15 @@ const defines = ({ kind, spec }: KubeObject, custom: KubeObject) => {
   );
 };
 
+/** An object that does not exist has no values. */
+const storedAt = (path: string): Promise<KubeObject> =>
+  request<KubeObject>(path).catch((error: unknown) => {
+    if (asApiError(error).status === 404) return {};
+    throw error;
+  });
+
 export async function create(manifest: Manifest, earlier: Outcome[], settings: Settings): Promise<Outcome> {
-  const { object, body } = manifest;
+  const { object } = manifest;
   const { apiVersion = "", kind = "" } = object;
   const { isDryRun, mayUpdate, signal } = settings;
   const messages: string[] = [];
@@ -66,8 +74,10 @@ export async function create(manifest: Manifest, earlier: Outcome[], settings: S
     const versioned = { ...resource, group: groupOf(apiVersion), version: apiVersion.split("/").pop() ?? "" };
     // An object with only a generateName can only be created.
     const name = mayUpdate ? String(object.metadata?.name ?? "") : "";
+    const path = pathOf(versioned, namespace, name);
+    const body = hasPlaceholders(object) ? withStoredValues(manifest, name ? await storedAt(path) : {}) : manifest.body;
     // It is not aborted, since a retry must know whether the object exists.
-    const response = await send(pathOf(versioned, namespace, name), {
+    const response = await send(path, {
       method: name ? "PATCH" : "POST",
       contentType: name ? "application/apply-patch+yaml" : "application/yaml",
       body,

@@ -22,6 +22,9 @@ export const HIDDEN = "(hidden)";
 const CHANGED = "(hidden, changed)";
 const VALUE_FIELDS = ["data", "binaryData", "stringData"] as const;
 
+/** Whether `conceal` wrote this in place of a value. A copy may have gained white space. */
+const isPlaceholder = (value: unknown) => typeof value === "string" && [HIDDEN, CHANGED].includes(value.trim());
+
 export const hasValues = ({ apiVersion, kind }: KubeObject): boolean =>
   apiVersion === "v1" && (kind === "Secret" || kind === "ConfigMap");
 
@@ -71,18 +74,21 @@ const holdsCopy = (key: string, value: string) =>
 type Values = Record<string, string> | undefined;
 
 /** Maps each value that is hidden. `pick` finds the same value in another version of the object. */
-function mapValues(object: Keyed, map: (value: string, pick: (from: Keyed) => string | undefined) => string): Keyed {
+function mapValues(
+  object: Keyed,
+  map: (value: string, pick: (from: Keyed) => string | undefined, key: string) => string,
+): Keyed {
   const mapped = (of: (from: Keyed) => Values, applies: (key: string, value: string) => boolean = () => true) => {
     const values = of(object);
     if (!values || typeof values !== "object") return values;
     const pick = (key: string) => (from: Keyed) => (Object.hasOwn(of(from) ?? {}, key) ? of(from)?.[key] : undefined);
     return Object.fromEntries(
-      Object.entries(values).map(([key, value]) => [key, applies(key, value) ? map(value, pick(key)) : value]),
+      Object.entries(values).map(([key, value]) => [key, applies(key, value) ? map(value, pick(key), key) : value]),
     );
   };
   const annotations = mapped(
     (from) => from.metadata?.annotations,
-    (key, value) => value === HIDDEN || holdsCopy(key, value),
+    (key, value) => isPlaceholder(value) || holdsCopy(key, value),
   );
   const result: Keyed = { ...object, metadata: { ...object.metadata, ...(annotations && { annotations }) } };
   for (const field of VALUE_FIELDS) if (object[field]) result[field] = mapped((from) => from[field]);
@@ -95,12 +101,30 @@ export function conceal(object: Keyed, before = object): Keyed {
   return mapValues(object, (value, pick) => ([value, undefined].includes(pick(before)) ? HIDDEN : CHANGED));
 }
 
-/** Puts back the values that an edit left hidden. */
+export const hasPlaceholders = (object: Keyed): boolean =>
+  hasValues(object) &&
+  [object.metadata?.annotations, ...VALUE_FIELDS.map((field) => object[field])].some((values) =>
+    Object.values(values ?? {}).some(isPlaceholder),
+  );
+
+/** A Secret stores no `stringData`, so a placeholder there stands for the same key of `data`. */
+function withPlaceholdersInData(secret: Keyed): Keyed {
+  const entries = Object.entries(secret.stringData ?? {});
+  const hidden = entries.filter(([, value]) => isPlaceholder(value));
+  if (secret.kind !== "Secret" || hidden.length === 0) return secret;
+  const stringData = Object.fromEntries(entries.filter(([, value]) => !isPlaceholder(value)));
+  return { ...secret, data: { ...Object.fromEntries(hidden), ...secret.data }, stringData };
+}
+
+/** Puts back the values that an edit left hidden. Throws if `original` lacks one, so a placeholder is never stored. */
 export function restore(edited: Keyed, original: Keyed): Keyed {
-  return mapValues(edited, (value, pick) => {
-    const restored = value === HIDDEN ? pick(original) : value;
-    if (restored === undefined) throw new Error(`A new or renamed key has the value ${HIDDEN}. Show the values first.`);
-    return restored;
+  return mapValues(withPlaceholdersInData(edited), (value, pick, key) => {
+    if (!isPlaceholder(value)) return value;
+    const kept = value.trim() === HIDDEN ? pick(original) : undefined;
+    if (kept !== undefined) return kept;
+    throw new Error(
+      `${value.trim()} is only a placeholder for the value of ${key}. Only an update of an existing key keeps its value. Type the value, or show the values before you copy or edit the YAML.`,
+    );
   });
 }
 
@@ -115,6 +139,6 @@ export function plainTextKeys(secret: Keyed, before?: Keyed): string[] {
     }
   };
   return Object.entries(secret.data ?? {})
-    .filter(([key, value]) => value && value !== before?.data?.[key] && !isEncodedText(value))
+    .filter(([key, value]) => value && !isPlaceholder(value) && value !== before?.data?.[key] && !isEncodedText(value))
     .map(([key]) => key);
 }

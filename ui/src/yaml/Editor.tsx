@@ -13,7 +13,7 @@ import { Problem } from "../widgets/Problem";
 import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
 import { CodeEditor } from "./CodeEditor";
-import { type Manifest, parseManifests, rebase, rewrite } from "./documents";
+import { type Manifest, parseManifests, rebase, withStoredValues } from "./documents";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
 import { PlainText } from "./PlainText";
 
@@ -48,7 +48,7 @@ function checkIntegers(object: KubeObject): void {
 /** The draft of a Secret or ConfigMap, with the values that it left hidden. */
 function withValues({ text, original }: Draft): Manifest {
   const manifest = parseOne(text);
-  return { object: restore(manifest.object, original), body: rewrite(manifest, (it) => restore(it, original)) };
+  return { object: restore(manifest.object, original), body: withStoredValues(manifest, original) };
 }
 
 export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {

@@ -2,6 +2,7 @@
 
 import { load, YAMLException } from "js-yaml";
 import type { KubeObject } from "../api/resources";
+import { restore } from "../data/values";
 import { toYaml } from "./manifest";
 import { merge } from "./merge";
 import { documentsOf, isBlank } from "./outline";
@@ -44,6 +45,16 @@ const dumpMarked = (object: KubeObject) => toYaml(object).replaceAll(MARK, "");
 /** The body of a changed manifest. The scalars that `change` keeps mean what they did. */
 export const rewrite = ({ body }: Manifest, change: (object: KubeObject) => KubeObject): string =>
   dumpMarked(change(loadMarked(body)));
+
+/**
+ * The body of a Secret or ConfigMap, with the values of `stored` where it has placeholders. It names a version, so that the
+ * server refuses it if one of those values changes meanwhile.
+ */
+export const withStoredValues = (manifest: Manifest, stored: KubeObject): string =>
+  rewrite(manifest, (object) => {
+    const resourceVersion = object.metadata?.resourceVersion || stored.metadata?.resourceVersion;
+    return restore({ ...object, metadata: { ...object.metadata, resourceVersion } }, stored);
+  });
 
 /** The body of an edit of `original`, with the changes that led from there to `current`. */
 export const rebase = (edit: Manifest, original: KubeObject, current: KubeObject): string =>

@@ -214,6 +214,18 @@ export const writing: Steps = {
     await sees(region(page, "Results"), "Updated");
     assert.deepEqual(data("configmap/old-1"), { a: "b" });
   },
+  "a hidden value is kept when a manifest is applied": async (page) => {
+    const manifest = (name: string) =>
+      `{apiVersion: v1, kind: ConfigMap, metadata: {name: ${name}}, data: {a: (hidden), c: d}}`;
+    await paste(page, `${manifest("old-1")}\n---\n${manifest("copy")}`);
+    await press(page, "Apply");
+    await region(page, "Results")
+      .getByRole("row", { name: /copy.* Refused .*placeholder/ })
+      .waitFor();
+    assert.deepEqual(data("configmap/old-1"), { a: "b", c: "d" });
+    // An unsaved text would make the browser ask before it leaves the page.
+    await paste(page, " ");
+  },
   "several rows are deleted at once": async (page) => {
     await open(page, "#/configmaps?ns=market");
     // A row that the filter hides is not acted on.
