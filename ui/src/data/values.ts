@@ -128,6 +128,15 @@ export function restore(edited: Keyed, original: Keyed): Keyed {
   });
 }
 
+/** The keys of a Secret's `stringData` that would overwrite a change from `original` to `current`. */
+export function overwrittenKeys(edited: Keyed, original: Keyed, current: Keyed): string[] {
+  if (edited.kind !== "Secret" || !hasValues(edited)) return [];
+  const encoded = (text: string) => toBase64(new TextEncoder().encode(text));
+  return Object.entries(edited.stringData ?? {})
+    .filter(([key, text]) => ![original.data?.[key], encoded(text ?? "")].includes(current.data?.[key]))
+    .map(([key]) => key);
+}
+
 /** The new values in a Secret's `data` that were probably typed as plain text: they are not the base64 of any text. */
 export function plainTextKeys(secret: Keyed, before?: Keyed): string[] {
   if (secret.kind !== "Secret" || !hasValues(secret)) return [];

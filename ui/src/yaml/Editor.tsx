@@ -13,8 +13,8 @@ import { Problem } from "../widgets/Problem";
 import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
 import { CodeEditor } from "./CodeEditor";
-import { type Manifest, parseManifests, rebase, withStoredValues } from "./documents";
-import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
+import { type Manifest, parseManifests, updateOf, withStoredValues } from "./documents";
+import { difference, editablePart, hasUnsafeInteger, toYaml } from "./manifest";
 import { PlainText } from "./PlainText";
 
 interface Draft {
@@ -65,13 +65,14 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
   const [suspects, setSuspects] = useState<string[]>([]);
   const [isBinary, setBinary] = useState(false);
   const mayEdit = useAccess(namespace)("update", resource.group, resource.plural, name);
-  const editable = (it: KubeObject) => editablePart(it, resource.subresources.includes("status"));
+  const hasStatus = resource.subresources.includes("status");
+  const editable = (it: KubeObject) => editablePart(it, hasStatus);
   const visible = (it: KubeObject, before = it) => (shown ? it : conceal(it, before));
 
   const submit = async (edited: Draft, isDryRun: boolean) => {
     const { original } = edited;
-    const restored = hasValues(original) ? withValues(edited) : undefined;
-    const plain = restored ? plainTextKeys(restored.object, original) : [];
+    const manifest = hasValues(original) ? withValues(edited) : parseOne(edited.text);
+    const plain = plainTextKeys(manifest.object, original);
     const isAccepted = isBinary && plain.every((key) => suspects.includes(key));
     setSuspects(plain);
     setBinary(isAccepted);
@@ -80,12 +81,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     const before = await request<KubeObject>(path);
     if (before.metadata?.uid !== uid) throw new Error("This object was deleted and created again meanwhile.");
     checkIntegers(before);
-    const text = restored?.body ?? edited.text;
-    // Sending the text as typed keeps the line numbers in the server's errors right.
-    const body =
-      editable(before) === editable(original)
-        ? withResourceVersion(text, original.metadata?.resourceVersion, before.metadata?.resourceVersion)
-        : rebase(parseOne(text), original, before);
+    const body = updateOf(manifest, original, before, hasStatus);
     const query = { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" };
     const warnings: string[] = [];
     const after = await request<KubeObject>(path, {

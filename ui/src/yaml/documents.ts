@@ -2,9 +2,9 @@
 
 import { load, YAMLException } from "js-yaml";
 import type { KubeObject } from "../api/resources";
-import { restore } from "../data/values";
-import { toYaml } from "./manifest";
-import { merge } from "./merge";
+import { overwrittenKeys, restore } from "../data/values";
+import { editablePart, toYaml, withResourceVersion } from "./manifest";
+import { conflictAt, merge } from "./merge";
 import { documentsOf, isBlank } from "./outline";
 import { textSchema } from "./scalars";
 
@@ -59,12 +59,23 @@ export const withStoredValues = (manifest: Manifest, stored: KubeObject): string
 /** The body of an edit of `original`, with the changes that led from there to `current`. */
 export const rebase = (edit: Manifest, original: KubeObject, current: KubeObject): string =>
   rewrite(edit, (ours) => {
+    const [overwritten] = overwrittenKeys(edit.object, original, current);
+    if (overwritten) throw conflictAt(`data.${overwritten}`);
     // These always change, so an edit that leaves them out is no conflict.
     const base = loadMarked(toYaml(original));
     const { resourceVersion, generation } = base.metadata ?? {};
     const whole = { status: base.status, ...ours, metadata: { ...ours.metadata, resourceVersion, generation } };
     return merge(base, whole, loadMarked(toYaml(current))) as KubeObject;
   });
+
+/** The body that saves an edit. It always names a version, so that it cannot overwrite a change after `current`. */
+export function updateOf(edit: Manifest, original: KubeObject, current: KubeObject, hasStatus: boolean): string {
+  const isUnchanged = editablePart(current, hasStatus) === editablePart(original, hasStatus);
+  // Sending the text as typed keeps the line numbers in the server's errors right.
+  return isUnchanged && edit.object.metadata?.resourceVersion
+    ? withResourceVersion(edit.body, original.metadata?.resourceVersion, current.metadata?.resourceVersion)
+    : rebase(edit, original, current);
+}
 
 export function parseManifests(text: string): Manifest[] {
   if (text.length > MAX_BYTES) throw new Error("The text is larger than 3 MiB. Use kubectl.");

@@ -12,6 +12,9 @@ function isEqual(a: unknown, b: unknown): boolean {
   return a === b;
 }
 
+export const conflictAt = (field: string): Error =>
+  new Error(`Someone else changed ${field} meanwhile. Undo your change to it, or cancel and edit again.`);
+
 /** Throws if both sides changed one field. A list is one field, unless its items have the same names on all sides. */
 export function merge(base: unknown, ours: unknown, theirs: unknown, path = ""): unknown {
   if (isEqual(base, ours)) return theirs;
@@ -30,5 +33,5 @@ export function merge(base: unknown, ours: unknown, theirs: unknown, path = ""):
     if (areKeys && isEqual(names, namesOf(ours)) && isEqual(names, namesOf(theirs)))
       return base.map((it, at) => merge(it, ours[at], theirs[at], `${path}[${at}]`));
   }
-  throw new Error(`Someone else changed ${path.slice(1)} meanwhile. Undo your change to it, or cancel and edit again.`);
+  throw conflictAt(path.slice(1));
 }
