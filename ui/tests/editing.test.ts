@@ -5,6 +5,7 @@ import {
   entriesOf,
   fromBase64,
   hasPlaceholders,
+  keyConflict,
   type Keyed,
   lineEndingOf,
   patchOf,
@@ -82,6 +83,22 @@ test("a placeholder becomes the stored value, or is refused", () => {
     if (expected instanceof RegExp) assert.throws(() => withStoredValues(manifest, stored), expected);
     else assert.equal(withStoredValues(manifest, stored), toYaml({ apiVersion: "v1", kind, metadata, ...expected }));
   }
+});
+
+test("an edit of a key says what happened to the key or its object", () => {
+  const version = (uid: string, data: Record<string, string>) => ({ kind: "ConfigMap", metadata: { uid }, data });
+  const original = version("1", { a: "x" });
+  const [entry] = entriesOf(original);
+  for (const [edit, current, key, expected] of [
+    [{ original, entry }, version("1", { a: "x", b: "y" }), "a", /^$/],
+    [{ original, entry }, version("1", { a: "y" }), "a", /changed this key/],
+    [{ original, entry }, version("1", {}), "a", /removed this key/],
+    [{ original, entry }, version("2", { a: "x" }), "a", /ConfigMap was deleted and created again/],
+    [{ original }, undefined, undefined, /ConfigMap was deleted meanwhile/],
+    [{ original }, original, "a", /exists already/],
+    [{ original }, original, "constructor", /^$/],
+  ] as const)
+    assert.match(keyConflict(edit, current, key)?.message ?? "", expected);
 });
 
 test("plain text in a Secret's data is noticed", () => {

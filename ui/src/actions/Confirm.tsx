@@ -9,8 +9,6 @@ import { Problem } from "../widgets/Problem";
 
 interface Props {
   verb: string;
-  /** Of the button that opens the dialog, if it is not the verb. */
-  label?: string;
   onOpen?: () => void;
   title: string;
   danger?: boolean;
@@ -29,14 +27,20 @@ export function Confirm(props: Props) {
           setOpen(true);
         }}
       >
-        {props.label ?? props.verb}
+        {props.verb}
       </button>
       {open && <Question {...props} onClose={() => setOpen(false)} />}
     </>
   );
 }
 
-function Question({ verb, title, danger, action, children, onClose }: Props & { onClose: () => void }) {
+interface QuestionProps extends Props {
+  /** A reason for which the action would fail, shown before it is tried. */
+  obstacle?: Error;
+  onClose: () => void;
+}
+
+export function Question({ verb, title, danger, action, children, obstacle, onClose }: QuestionProps) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<Error>();
   const abort = useRef(new AbortController());
@@ -57,7 +61,7 @@ function Question({ verb, title, danger, action, children, onClose }: Props & { 
           In the cluster <strong>{clusterName.value}</strong>
         </p>
         {children}
-        <Problem error={error} />
+        <Problem error={busy ? undefined : (obstacle ?? error)} />
         <footer>
           <button type="button" onClick={onClose}>
             Cancel

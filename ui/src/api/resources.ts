@@ -67,3 +67,12 @@ export function titleOf({ kind, plural }: Resource): string {
   while (same < kind.length && kind[same]?.toLowerCase() === plural[same]) same++;
   return same < kind.length - 1 ? kind : kind.slice(0, same) + plural.slice(same);
 }
+
+/** Why an edit of `original` cannot be saved to the object that has its name now, if there is one. */
+export function lossOf(original: KubeObject, current: KubeObject | undefined): Error | undefined {
+  if (current && current.metadata?.uid === original.metadata?.uid) return undefined;
+  const fate = current ? "deleted and created again" : "deleted";
+  return new Error(
+    `This ${original.kind} was ${fate} meanwhile, so your edit cannot be saved. Copy what you need, then cancel.`,
+  );
+}

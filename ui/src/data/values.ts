@@ -1,6 +1,6 @@
 // The values of Secrets and ConfigMaps: decoding them without loss, and hiding them. Pure.
 
-import type { KubeObject } from "../api/resources";
+import { type KubeObject, lossOf } from "../api/resources";
 
 export interface Keyed extends KubeObject {
   data?: Record<string, string>;
@@ -16,6 +16,12 @@ export interface Entry {
   bytes: Uint8Array<ArrayBuffer>;
   /** Unset if the value is not text. */
   text?: string;
+}
+
+/** The object and the entry as they were when an edit began. Without an entry, it adds a key. */
+export interface KeyEdit {
+  original: Keyed;
+  entry?: Entry;
 }
 
 export const HIDDEN = "(hidden)";
@@ -59,6 +65,19 @@ export function patchOf({ kind }: Keyed, key: string, bytes?: Uint8Array): objec
   if (kind === "Secret") return { data: { [key]: bytes ? toBase64(bytes) : null } };
   const text = bytes && asText(bytes);
   return { data: { [key]: text ?? null }, binaryData: { [key]: bytes && text === undefined ? toBase64(bytes) : null } };
+}
+
+/** Why an edit cannot be saved as `key` of `current`, which is unset if the object was deleted. */
+export function keyConflict({ original, entry }: KeyEdit, current: Keyed | undefined, key?: string): Error | undefined {
+  const loss = lossOf(original, current);
+  if (loss || key === undefined) return loss;
+  const stored = new Map(Object.entries({ ...current?.data, ...current?.binaryData })).get(key);
+  if (stored === entry?.stored) return undefined;
+  if (!entry) return new Error(`The key ${key} exists already.`);
+  const fate = stored === undefined ? "removed" : "changed";
+  return new Error(
+    `Someone else ${fate} this key meanwhile, so your edit cannot be saved. Copy what you need, then cancel.`,
+  );
 }
 
 /** A text area turns every line ending into LF, so only a value with one kind of ending survives it. */

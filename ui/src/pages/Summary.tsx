@@ -6,7 +6,7 @@ import { type Column, type Row, useLive } from "../api/live";
 import { NODES, PODS, type Resource } from "../api/resources";
 import { useUsageColumns } from "../api/usage";
 import { Data } from "../data/Data";
-import { hasValues } from "../data/values";
+import { hasValues, type KeyEdit } from "../data/values";
 import { Blocks } from "../describe/Blocks";
 import { describe } from "../describe/kinds";
 import { Flow } from "../flow/Flow";
@@ -31,9 +31,10 @@ interface Props {
   resource: Resource;
   row: Row;
   columns: Column[];
+  onEditKey: (edit: KeyEdit) => void;
 }
 
-export function Summary({ resource, row, columns }: Props) {
+export function Summary({ resource, row, columns, onEditKey }: Props) {
   const [{ id }, { object }] = [resource, row];
   const namespace = object.metadata?.namespace;
   const may = useAccess(namespace);
@@ -55,7 +56,7 @@ export function Summary({ resource, row, columns }: Props) {
       <Details resource={resource} row={row} columns={columns} />
       <Flow resource={resource} object={object} />
       {id === "horizontalpodautoscalers.autoscaling" && <Autoscaler hpa={object} />}
-      {hasValues(object) && <Data resource={resource} object={object} />}
+      {hasValues(object) && <Data resource={resource} object={object} onEdit={onEditKey} />}
       {id === "services" && <Endpoints service={object} />}
       <Blocks blocks={leading} />
       {id === "nodes" && <Allocated node={object as Node} />}

@@ -3,9 +3,7 @@
 import { useState } from "preact/hooks";
 import { useAccess } from "../api/access";
 import { request } from "../api/client";
-import { credentials } from "../api/credentials";
-import { type KubeObject, pathTo, type Resource } from "../api/resources";
-import { session } from "../api/session";
+import { type KubeObject, lossOf, pathTo, type Resource } from "../api/resources";
 import { useShown } from "../data/shown";
 import { conceal, hasValues, HIDDEN, plainTextKeys, restore } from "../data/values";
 import { printable } from "../format";
@@ -14,25 +12,18 @@ import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
 import { CodeEditor } from "./CodeEditor";
 import { type Manifest, parseManifests, updateOf, withStoredValues } from "./documents";
+import { changeDraft, type Draft, useDraft } from "./drafts";
 import { difference, editablePart, hasUnsafeInteger, toYaml } from "./manifest";
 import { PlainText } from "./PlainText";
 
-interface Draft {
-  original: KubeObject;
-  /** The text that the edit began with. */
-  start: string;
-  text: string;
-  /** It began while the values were shown. */
-  isRevealed: boolean;
-  preview?: { before: KubeObject; after: KubeObject; warnings: string[] };
+interface Props {
+  /** Of the draft. */
+  id: string;
+  resource: Resource;
+  /** The draft's original, if the object was deleted or cannot be read. */
+  object: KubeObject;
+  isGone: boolean;
 }
-
-/** By UID. They outlast a visit to another page. */
-const drafts = new Map<string, Draft>();
-addEventListener("beforeunload", (event) => {
-  if ([...drafts.values()].some((it) => it.text !== it.start)) event.preventDefault();
-});
-session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
 
 function parseOne(text: string): Manifest {
   const [manifest, ...more] = parseManifests(text);
@@ -51,15 +42,11 @@ function withValues({ text, original }: Draft): Manifest {
   return { object: restore(manifest.object, original), body: withStoredValues(manifest, original) };
 }
 
-export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {
-  const { uid = "", namespace, name } = object.metadata ?? {};
-  const [draft, showDraft] = useState(drafts.get(uid));
-  const setDraft = (it: Draft | undefined) => {
-    if (it) drafts.set(uid, it);
-    else drafts.delete(uid);
-    showDraft(it);
-  };
-  const [isResumed, setResumed] = useState(drafts.has(uid));
+export function Editor({ id, resource, object, isGone }: Props) {
+  const { namespace, name } = object.metadata ?? {};
+  const draft = useDraft(id);
+  const setDraft = (it: Draft | undefined) => changeDraft(id, () => it);
+  const [isResumed, setResumed] = useState(!!draft);
   const task = useTask();
   const [shown, setShown] = useShown(object);
   const [suspects, setSuspects] = useState<string[]>([]);
@@ -79,7 +66,8 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     if (plain.length > 0 && !isAccepted) return;
     const path = pathTo(resource, original);
     const before = await request<KubeObject>(path);
-    if (before.metadata?.uid !== uid) throw new Error("This object was deleted and created again meanwhile.");
+    const replaced = lossOf(original, before);
+    if (replaced) throw replaced;
     checkIntegers(before);
     const body = updateOf(manifest, original, before, hasStatus);
     const query = { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" };
@@ -91,7 +79,9 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
       query,
       onWarning: (it) => warnings.push(it),
     });
-    setDraft(isDryRun ? { ...edited, preview: { before, after, warnings } } : undefined);
+    const result = isDryRun ? { ...edited, preview: { before, after, warnings } } : undefined;
+    // The user may have typed more during the requests.
+    changeDraft(id, (now) => (now?.text === edited.text ? result : now));
   };
   const button = (label: string, act: () => Promise<void> | void, primary = false) => (
     <button class={primary ? "primary" : ""} aria-disabled={task.busy} onClick={() => task.run(act)}>
@@ -106,7 +96,8 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     setDraft({ original: object, start, text: start, isRevealed: shown });
   };
 
-  const preview = draft?.preview;
+  const loss = draft && lossOf(draft.original, isGone ? undefined : object);
+  const preview = loss ? undefined : draft?.preview;
   // A draft from an earlier visit may hold values that were typed then.
   const isCovered = draft && !preview && hasValues(object) && !shown && (draft.isRevealed || isResumed);
   const isTyping = draft && !preview && !isCovered;
@@ -114,19 +105,19 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     <>
       <div class="toolbar">
         {!draft && mayEdit && resource.verbs.includes("update") && button("Edit", edit)}
-        {isTyping && button("Preview changes", () => submit(draft, true), true)}
+        {isTyping && !loss && button("Preview changes", () => submit(draft, true), true)}
         {draft && preview && button("Apply", () => submit(draft, false), true)}
         {draft && preview && button("Keep editing", () => setDraft({ ...draft, preview: undefined }))}
         {draft && button("Cancel", () => setDraft(undefined))}
         {hasValues(object) && !isTyping && button(shown ? "Hide values" : "Show values", () => setShown(!shown))}
-        {isTyping && hasValues(object) && draft.text.includes(HIDDEN) && (
+        {isTyping && !loss && hasValues(object) && draft.text.includes(HIDDEN) && (
           <span class="muted">A value that you leave as {HIDDEN} is kept.</span>
         )}
         {preview && (
           <span class="muted">The server's dry run, with its defaults and admission. Nothing is saved yet.</span>
         )}
       </div>
-      <Problem error={task.error} />
+      <Problem error={loss ?? task.error} />
       {isTyping && <PlainText keys={suspects} accepted={isBinary} onAccept={setBinary} />}
       {preview?.warnings.map((it) => (
         <p key={it} class="problem warning">

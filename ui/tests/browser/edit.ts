@@ -149,6 +149,32 @@ export const writing: Steps = {
     kubectl("-n market replace --force -f -", kubectl("-n market get configmap settings -o json"));
     await page.getByRole("dialog").waitFor({ state: "detached" });
   },
+  "an edit's text outlasts its key and its object": async (page) => {
+    const manifest = kubectl("-n market create configmap settings --from-literal=mode=new --dry-run=client -o json");
+    const dialog = page.getByRole("dialog");
+    await press(key(page, "mode"), "Edit");
+    await page.getByLabel("Value").fill("mine");
+    kubectl('-n market patch configmap settings -p {"data":{"mode":null}}');
+    await sees(dialog, "Someone else removed this key");
+    kubectl("-n market replace --force -f -", manifest);
+    await sees(dialog, "deleted and created again");
+    assert.equal(await page.getByLabel("Value").inputValue(), "mine");
+    await press(page, "Cancel");
+    await page.getByRole("link", { name: "YAML" }).click();
+    await sees(editor(page), "mode: new");
+    await press(page, "Edit");
+    await retype(page, "mode: new", "mode: mine");
+    await press(page, "Preview changes");
+    await region(page, "Changes").waitFor();
+    kubectl("-n market delete configmap settings");
+    await sees(page.getByRole("alert"), "was deleted meanwhile");
+    await sees(editor(page), "mode: mine");
+    kubectl("-n market create -f -", manifest);
+    await sees(page.getByRole("alert"), "deleted and created again");
+    await sees(editor(page), "mode: mine");
+    await press(page, "Cancel");
+    await sees(editor(page), "mode: new");
+  },
   "YAML is edited with the schema's help and a dry run": async (page) => {
     await open(page, "#/deployments.apps/market/stuck/yaml");
     await editor(page).waitFor();
