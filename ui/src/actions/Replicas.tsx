@@ -1,6 +1,7 @@
 // The field of the scale dialog, with a warning if an autoscaler will overwrite the number.
 
 import type { HorizontalPodAutoscaler } from "kubernetes-types/autoscaling/v2";
+import { useLayoutEffect, useRef } from "preact/hooks";
 import { useLive } from "../api/live";
 import { useRequest } from "../api/poll";
 import { AUTOSCALERS, type KubeObject, pathOf, pathTo, type Resource } from "../api/resources";
@@ -30,6 +31,14 @@ export function Replicas({ resource, objects, namespace }: Props) {
     .rows.map((it) => it.object)
     .filter(scales);
   const current = data && objects.length === 1 ? String(data.spec?.replicas ?? 0) : undefined;
+  const field = useRef<HTMLInputElement>(null);
+  // The number arrives after the dialog has opened. It never joins a typed one, and typing replaces it.
+  useLayoutEffect(() => {
+    const input = field.current;
+    if (!input || input.value || !current) return;
+    input.value = current;
+    if (input === document.activeElement) input.select();
+  }, [current]);
   return (
     <>
       <Problem error={error} />
@@ -42,7 +51,7 @@ export function Replicas({ resource, objects, namespace }: Props) {
       ))}
       <label>
         Replicas
-        <input name="replicas" type="number" min={0} required defaultValue={current} />
+        <input ref={field} name="replicas" type="number" min={0} required />
       </label>
     </>
   );

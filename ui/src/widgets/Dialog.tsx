@@ -18,6 +18,8 @@ export function Dialog({
   useLayoutEffect(() => {
     const [element, opener] = [dialog.current, document.activeElement as HTMLElement | null];
     element?.showModal();
+    // Typing replaces a suggested value. Otherwise the browser would put the new text before it.
+    if (document.activeElement instanceof HTMLInputElement) document.activeElement.select();
     return () => {
       element?.close();
       opener?.focus();

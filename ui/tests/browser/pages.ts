@@ -56,7 +56,8 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
     await open(page, "#/deployments.apps/default/web");
     await confirm(page, "Scale", async () => {
       await until("the current number is shown", async () => (await page.getByLabel("Replicas").inputValue()) === "1");
-      await page.getByLabel("Replicas").fill("2");
+      await page.keyboard.type("2");
+      assert.equal(await page.getByLabel("Replicas").inputValue(), "2");
     });
     await sees(region(page, "Rollout"), "Complete: 2 of 2");
     await confirm(page, "Restart");
@@ -101,7 +102,11 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
     const { host } = new URL(env("SERVER"));
     await sees(page.getByTitle("Cluster"), host);
     assert.ok((await page.title()).includes(host));
-    await confirm(page, "Debug", () => sees(page.getByRole("dialog"), host));
+    await confirm(page, "Debug", async () => {
+      await sees(page.getByRole("dialog"), host);
+      await page.keyboard.type("busybox:1.36");
+      assert.equal(await page.getByRole("dialog").getByLabel("Image").inputValue(), "busybox:1.36");
+    });
     await sees(page.locator(".xterm-rows"), /[#$]/);
     await page.keyboard.type("ps\n");
     await sees(page.locator(".xterm-rows"), "httpd");
