@@ -1,7 +1,7 @@
 // OIDC sign-in: authorization code with PKCE. The server relays the token request, so this page talks to no other host.
 
 import { asApiError, request } from "./client";
-import { base64url, credentials, setCredentials } from "./credentials";
+import { base64url, credentials, renewCredentials, setCredentials, type Tokens } from "./credentials";
 
 export interface Provider {
   issuer: string;
@@ -67,7 +67,7 @@ export async function finishSignIn(): Promise<void> {
   if (pending?.state !== query.get("state")) throw new Error("This sign-in was not started here. Try again.");
   const code = query.get("code");
   if (!code) throw new Error(`The provider refused: ${query.get("error_description") ?? query.get("error")}`);
-  await exchange(pending.issuer, { code, codeVerifier: pending.codeVerifier, redirectURI });
+  setCredentials(await exchange(pending.issuer, { code, codeVerifier: pending.codeVerifier, redirectURI }));
   localStorage.removeItem(SIGNED_OUT);
 }
 
@@ -80,19 +80,19 @@ export async function refreshToken(): Promise<boolean> {
     // Another request or tab may have been first.
     if (credentials.value !== before || Date.now() - refreshed < MIN_REFRESH_MS) return;
     try {
-      await exchange(refresh.issuer, { refreshToken: refresh.refreshToken });
+      renewCredentials(before, await exchange(refresh.issuer, { refreshToken: refresh.refreshToken }));
       refreshed = Date.now();
     } catch (error) {
       if (asApiError(error).isTemporary) throw error;
-      if (credentials.value === before) credentials.set({ token: before.token });
+      if (credentials.value === before) credentials.set({ ...before, refresh: undefined });
     }
   });
   return credentials.value?.token !== before.token;
 }
 
-async function exchange(issuer: string, grant: Record<string, string>): Promise<void> {
+async function exchange(issuer: string, grant: Record<string, string>): Promise<Tokens> {
   const options = { method: "POST", body: { issuer, ...grant }, token: "" };
   const answer = await request<{ idToken: string; refreshToken?: string }>("/ui/oidc/token", options);
   const refreshToken = answer.refreshToken ?? grant.refreshToken;
-  setCredentials({ token: answer.idToken, refresh: refreshToken ? { issuer, refreshToken } : undefined });
+  return { token: answer.idToken, refresh: refreshToken ? { issuer, refreshToken } : undefined };
 }

@@ -2,7 +2,7 @@
 
 import { Store } from "../state/store";
 import { asApiError, renewal, request, send } from "./client";
-import { askOtherTabs, credentials, setCredentials } from "./credentials";
+import { credentials, followSignIn, setCredentials } from "./credentials";
 import { finishSignIn, refreshToken } from "./oidc";
 
 const HEARTBEAT_MS = 3000;
@@ -24,11 +24,15 @@ export const clusterName = new Store(location.host);
 
 export async function startSession(): Promise<void> {
   renewal.attempt = refreshToken;
-  credentials.subscribe(() => void identify());
+  credentials.subscribe(() => {
+    // Signing out needs no server.
+    if (!credentials.value) session.set({ state: "out" });
+    void identify();
+  });
   try {
     await finishSignIn();
     await followLink();
-    if (!credentials.value) await askOtherTabs();
+    await followSignIn();
     await identify();
   } catch (error) {
     session.set({ state: "out", why: asApiError(error).message });
@@ -36,6 +40,7 @@ export async function startSession(): Promise<void> {
   addEventListener("hashchange", () => void followLink().catch(() => undefined));
   for (;;) {
     await new Promise((resolve) => setTimeout(resolve, outage.value ? 1000 : HEARTBEAT_MS));
+    await followSignIn();
     if (session.value.state === "starting") await identify();
     else if (session.value.state === "in" && !document.hidden) await heartbeat();
   }

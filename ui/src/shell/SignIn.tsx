@@ -17,7 +17,11 @@ export function SignIn({ why }: { why?: string }) {
     event.preventDefault();
     const isToken = /^[!-~]+$/.test(token.trim());
     setError(isToken ? undefined : new Error("A token is one word of ASCII characters."));
-    if (isToken) setCredentials({ token: token.trim() });
+    try {
+      if (isToken) setCredentials({ token: token.trim() });
+    } catch (thrown) {
+      setError(thrown as Error);
+    }
   };
   return (
     <main class="sign-in">

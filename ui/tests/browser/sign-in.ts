@@ -5,6 +5,7 @@ import type { Page } from "playwright-core";
 import { browse, env, kubectl, open, press, region, sees, type Steps, until } from "./browser";
 
 const SERVER = env("SERVER");
+const VIEWER = "system:serviceaccount:default:viewer";
 const stored = (page: Page) => page.evaluate(() => sessionStorage.getItem("caravel.credentials"));
 
 async function signIn(page: Page, token: string) {
@@ -39,7 +40,7 @@ await browse([SERVER, env("ISSUER")], {
   },
   "a user has only their own rights": async (page) => {
     await signIn(page, kubectl("create token viewer"));
-    await sees(page, "system:serviceaccount:default:viewer");
+    await sees(page, VIEWER);
     await sees(region(page, "Needs attention").getByRole("listitem").filter({ hasText: "greedy" }), "Insufficient cpu");
     await sees(
       page,
@@ -58,8 +59,37 @@ await browse([SERVER, env("ISSUER")], {
     await page.goto(`${SERVER}/api/v1/namespaces/default/pods/page:8080/proxy/`);
     await sees(page, "origin null, storage SecurityError");
     await page.goto(`${SERVER}/ui/`);
+    await sees(page, VIEWER);
+  },
+  "the token goes to the UI's tabs, and to no other page of its origin": async (page) => {
+    const [stranger, tab] = [await page.context().newPage(), await page.context().newPage()];
+    await stranger.route("**/stranger", (it) => it.fulfill({ contentType: "text/html", body: "<body>" }));
+    await stranger.goto(`${SERVER}/stranger`);
+    await stranger.evaluate(() => {
+      for (const name of ["caravel.credentials", `caravel-sign-in-${location.port}`]) {
+        const channel = new BroadcastChannel(name);
+        channel.onmessage = ({ data }) => document.body.append(JSON.stringify(data ?? ""));
+        channel.postMessage("request");
+      }
+    });
+    await tab.goto(`${SERVER}/ui/`);
+    await sees(tab, VIEWER);
+    assert.equal(await stranger.evaluate(() => document.cookie + document.body.textContent), "");
+    for (const it of [stranger, tab]) await it.close();
+  },
+  "a tab that was at another address does not undo a sign-out": async (page) => {
+    const away = await page.context().newPage();
+    await away.goto(`${SERVER}/ui/`);
+    await sees(away, VIEWER);
+    await away.goto(`${SERVER}/ui/licenses.txt`);
     await press(page, "Sign out");
-    assert.equal(await stored(page), "null");
+    await away.goBack();
+    await page.reload();
+    for (const it of [away, page]) {
+      await sees(it, "Sign in to Caravel");
+      assert.equal(await stored(it), "null");
+    }
+    await away.close();
   },
   "a provider that is down is named": async (page) => {
     await sees(page, "cannot reach the provider https://127.0.0.1:9");
