@@ -23,7 +23,7 @@ const KEY = "caravel.credentials";
 const COOKIE = `caravel-sign-in-${location.port}`;
 const HANDOVER_MS = 150;
 
-const currentSignIn = () => new RegExp(`(?:^|; )${COOKIE}=([\\w-]+)`).exec(document.cookie)?.[1];
+export const currentSignIn = () => new RegExp(`(?:^|; )${COOKIE}=([\\w-]+)`).exec(document.cookie)?.[1];
 const ifCurrent = (value: Credentials | null) => (value?.signIn && value.signIn === currentSignIn() ? value : null);
 
 export const credentials = new Store(

@@ -2,7 +2,7 @@
 
 import { Store } from "../state/store";
 import { asApiError, renewal, request, send } from "./client";
-import { credentials, followSignIn, setCredentials } from "./credentials";
+import { credentials, currentSignIn, followSignIn, setCredentials } from "./credentials";
 import { finishSignIn, refreshToken } from "./oidc";
 
 const HEARTBEAT_MS = 3000;
@@ -21,6 +21,16 @@ export const session = new Store<Session>({ state: "starting" });
 export const outage = new Store<string | null>(null);
 /** The server's address, or through `caravel ui` the kubeconfig's cluster. */
 export const clusterName = new Store(location.host);
+
+/** Calls `forget` after a sign-out, and when another user signs in. A token that expires or is replaced is neither. */
+export function whenUserLeaves(forget: () => void): void {
+  let user: string | undefined;
+  session.subscribe(() => {
+    const now = session.value;
+    if (now.state === "in" ? now.user !== user : !currentSignIn()) forget();
+    if (now.state === "in") user = now.user;
+  });
+}
 
 export async function startSession(): Promise<void> {
   renewal.attempt = refreshToken;

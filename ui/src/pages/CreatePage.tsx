@@ -3,9 +3,8 @@
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { create, isStored, type Outcome } from "../actions/create";
 import { useAccess } from "../api/access";
-import { credentials } from "../api/credentials";
 import type { Catalog } from "../api/resources";
-import { session } from "../api/session";
+import { whenUserLeaves } from "../api/session";
 import { plainTextKeys } from "../data/values";
 import { Described } from "../describe/Blocks";
 import { linkTo, type Value } from "../describe/model";
@@ -28,7 +27,7 @@ const draft = new Store(newDraft("default"));
 const update = (change: Partial<Draft>) => draft.set({ ...draft.value, ...change });
 const discard = () => draft.set(newDraft("default"));
 addEventListener("beforeunload", (event) => isUnsaved(draft.value) && event.preventDefault());
-session.subscribe(() => session.value.state === "out" && !credentials.value && discard());
+whenUserLeaves(discard);
 
 function rowOf(outcome: Outcome): Value[] {
   const { state, messages } = outcome;

@@ -1,8 +1,7 @@
 // The unsaved edits of YAML tabs. They outlast a visit to another page, and the deletion of their object.
 
-import { credentials } from "../api/credentials";
 import type { KubeObject } from "../api/resources";
-import { session } from "../api/session";
+import { whenUserLeaves } from "../api/session";
 import { Store, useStore } from "../state/store";
 
 export interface Draft {
@@ -19,7 +18,7 @@ const drafts = new Store<ReadonlyMap<string, Draft>>(new Map());
 addEventListener("beforeunload", (event) => {
   if ([...drafts.value.values()].some((it) => it.text !== it.start)) event.preventDefault();
 });
-session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.set(new Map()));
+whenUserLeaves(() => drafts.set(new Map()));
 
 /** `id` names an object by its resource, namespace and name. */
 export const useDraft = (id: string): Draft | undefined => useStore(drafts).get(id);
