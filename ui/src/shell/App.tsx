@@ -104,7 +104,9 @@ function Frame({ user }: { user: string }) {
 function Page({ at, catalog }: { at: Route; catalog: Catalog }) {
   // A custom resource can hold anything, and must not take the other pages down with it.
   const [failure] = useErrorBoundary() as [unknown, () => void];
-  const resource = catalog.get(at.resource);
+  // An object's page outlasts its CRD, since it may hold an unsaved edit.
+  const [opened] = useState(at.name ? catalog.get(at.resource) : undefined);
+  const resource = catalog.get(at.resource) ?? opened;
   if (failure) return <Problem error={new Error("This page cannot be shown. Use kubectl for this object.")} />;
   if (!at.resource) return <Overview at={at} catalog={catalog} />;
   if (at.resource === FLOW) return <FlowPage at={at} catalog={catalog} />;

@@ -40,6 +40,23 @@ async function paste(page: Page, text: string) {
   await page.keyboard.insertText(text);
 }
 
+// This step waits for the next discovery, so the main path of `make test` leaves it out.
+const undefining: Steps = {
+  "an edit's text outlasts its CRD": async (page) => {
+    const kind = page.locator('.side [title="sails.example.com"]');
+    await open(page, "#/sails.example.com/default/main/yaml");
+    await sees(editor(page), "height: 2");
+    await press(page, "Edit");
+    await retype(page, "- port", "- mine");
+    await kind.waitFor();
+    kubectl("delete crd sails.example.com");
+    await kind.waitFor({ state: "detached" });
+    await sees(page.getByRole("alert"), "was deleted meanwhile");
+    await sees(editor(page), "- mine");
+    await press(page, "Cancel");
+  },
+};
+
 export const writing: Steps = {
   "a Secret's values are hidden until asked for": async (page) => {
     await open(page, "#/secrets/market/database/yaml");
@@ -175,6 +192,7 @@ export const writing: Steps = {
     await press(page, "Cancel");
     await sees(editor(page), "mode: new");
   },
+  ...(process.env.MAIN_PATH_ONLY ? {} : undefining),
   "YAML is edited with the schema's help and a dry run": async (page) => {
     await open(page, "#/deployments.apps/market/stuck/yaml");
     await editor(page).waitFor();
