@@ -30,6 +30,10 @@ jobs_within_memory() { # MAXIMUM MIB-PER-JOB
   echo $((count < 1 ? 1 : count < $1 ? count : $1))
 }
 
+require_optimized() { # PROGRAM
+  [[ $("$1" version 2>&1) != *unoptimized* ]] || { echo "$1 is unoptimized: run \`make build\`" >&2 && exit 2; }
+}
+
 export CARGO_HOME=${CARGO_HOME:-$(user_home)/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$(user_home)/.rustup}
 # Five crates need more than 1 GiB each to compile.
 export CARGO_BUILD_JOBS=${CARGO_BUILD_JOBS:-$(jobs_within_memory "$(nproc)" 2048)}

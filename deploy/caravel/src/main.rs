@@ -18,6 +18,7 @@ mod config_file;
 mod daemons;
 mod log_filter;
 mod nss;
+mod quick_build;
 mod reference;
 mod workers;
 
@@ -339,6 +340,7 @@ async fn run(
         }
         Command::Version => {
             println!("caravel {}", env!("CARGO_PKG_VERSION"));
+            quick_build::print_notice();
             Ok(ExitCode::SUCCESS)
         }
     }

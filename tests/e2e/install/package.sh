@@ -50,8 +50,18 @@ ls docs/start/install.md man/caravel.1 completions/caravel.bash systemd/caravel{
 for page in README.md docs/*.md docs/{start,operate,workloads,reference,project}/*.md; do
   { grep -oP '\]\(\K[^):#]+(?=[)#])' "$page" || true; } | (cd "$(dirname "$page")" && xargs -r ls -d > /dev/null)
 done
-[[ $(./caravel --config "$work/config.yaml" install up --dry-run) == *'to /usr/local/bin/caravel'* ]]
+as_lab_host() { unshare --mount sh -c 'mount -t tmpfs caravel-lab /run && exec "$@"' - "$@"; }
+[[ $(as_lab_host ./caravel --config "$work/config.yaml" install up --dry-run) == *'to /usr/local/bin/caravel'* ]]
 ./caravel image import --node-data-dir "$work/node" images/busybox.tar > /dev/null
 echo >> images/busybox.tar
 [[ $(sha256sum --check --quiet SHA256SUMS 2>&1 || true) == *'images/busybox.tar: FAILED'* ]]
 echo 'ok   the air-gap archive is reproducible, and its checksums cover every file'
+
+grep -q CARAVEL_TEST_CLOCK "$CARAVEL" || exit 0
+for command in 'install up --dry-run' 'migrate check' 'upgrade preflight -- server'; do
+  # shellcheck disable=SC2086 # several words
+  [[ $("$CARAVEL" --config "$work/config.yaml" $command 2>&1 || echo refused) == *'has test hooks'*refused ]]
+done
+[[ $("$CARAVEL" version 2>&1 > /dev/null) == *'unoptimized. `make build`'* ]]
+[[ $("$scripts/make-packages" "$(source "$scripts/lib.bash" && host_architecture)" "$CARAVEL" "$work/packages" 2>&1 || true) == *'is unoptimized' ]]
+echo 'ok   the quick build is not installed, upgraded to or packaged outside a lab'

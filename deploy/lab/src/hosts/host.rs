@@ -20,6 +20,16 @@ use std::path::{Path, PathBuf};
 
 /// An argument of `mount` that is left out.
 const NONE: Option<&str> = None;
+/// The name by which the mount table shows a lab's file systems in memory.
+const MOUNT_SOURCE: &str = "caravel-lab";
+
+/// Whether this process runs on a host of a lab. Each host has its own `/run`.
+pub fn is_inside() -> anyhow::Result<bool> {
+    let mounts = fs::read("/proc/self/mounts").context("read /proc/self/mounts")?;
+    let own_run = format!("{MOUNT_SOURCE} /run tmpfs ");
+    let mut lines = mounts.split(|byte| *byte == b'\n');
+    Ok(lines.any(|line| line.starts_with(own_run.as_bytes())))
+}
 
 /// Mounts the tmpfs on which namespaces are pinned. The mount is private, because a mount namespace
 /// cannot be pinned on a shared mount.
@@ -27,7 +37,7 @@ pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
     let pins = layout.pins();
     fs::create_dir_all(&pins)?;
     mount(
-        Some("caravel-lab"),
+        Some(MOUNT_SOURCE),
         &pins,
         Some("tmpfs"),
         MsFlags::empty(),
@@ -100,7 +110,7 @@ fn prepare(layout: &Layout, host: &Host, resolv_conf_target: &Path) -> anyhow::R
         bind(&host_dir.join(backing_name), Path::new(mount_point))?;
     }
     mount(
-        Some("caravel-lab"),
+        Some(MOUNT_SOURCE),
         "/run",
         Some("tmpfs"),
         MsFlags::MS_NOSUID | MsFlags::MS_NODEV,

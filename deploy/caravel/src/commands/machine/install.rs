@@ -206,6 +206,7 @@ fn requested_config(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Map
 /// 4. Restart the daemon, and wait for its reports. If it fails, undo the change of the
 ///    configuration as far as the error allows.
 pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
+    crate::quick_build::refuse_outside_lab()?;
     // After the first daemon flag, clap puts every argument into `flags`, even `--dry-run`.
     let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
     let role = args.part;

@@ -20,6 +20,7 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(250);
 
 pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
+    crate::quick_build::refuse_outside_lab()?;
     ensure!(
         nix::unistd::geteuid().is_root(),
         "a migration needs root privileges: run it as root"

@@ -17,6 +17,7 @@ pub async fn run(command: UpgradeCommand, config_file: &Path) -> anyhow::Result<
         // A running daemon calls this on a new binary, to check that the binary accepts the
         // daemon's command line and configuration.
         UpgradeCommand::Preflight { arguments } => {
+            crate::quick_build::refuse_as_upgrade()?;
             Box::pin(configuration::of_daemon(arguments)).await?;
             println!("{}", env!("CARGO_PKG_VERSION"));
             Ok(ExitCode::SUCCESS)
