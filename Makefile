@@ -10,6 +10,10 @@ AS_USER := deploy/setup/as-user
 TARGET := $(or $(CARGO_TARGET_DIR),$(shell RUSTUP_AUTO_INSTALL=0 $(AS_USER) cargo metadata --no-deps --format-version 1 2> /dev/null | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p'),$(CURDIR)/target)
 export CARGO_TARGET_DIR := $(TARGET)
 CARAVEL := $(TARGET)/release/caravel
+# `make up` runs a copy of the program, because builds replace the original.
+LAB_PROGRAM := $(call setting,tools)/bin/caravel
+# As in tests/run-all, so that the build of `make test` is reused.
+TEST_BUILD := --workspace --locked --features caravel-sim/sabotage
 LAB := /var/lib/caravel-lab/default
 IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
@@ -49,7 +53,7 @@ help:
 	@echo "make twin   the same scenarios on Caravel and on Kubernetes, compared; ONLY='job-*', 'kubelet-*', 'scrape-*' or 'writes-*', SEEDS=10 of each family from SEED=N, PROGRAM=FILE"
 	@echo "make differential  the same requests through the Ingress proxy and nginx, compared; ONLY='path/*', SEEDS=20 from SEED=N, PROGRAM=FILE"
 	@echo "make vm     install, upgrade, systemd, NFS, quotas and AppArmor in a virtual machine; ONLY=nfs for one scenario, ARCH=arm64, PROGRAM=FILE; more in deploy/vm/run"
-	@echo "make build  the release program: $(CARAVEL)"
+	@echo "make build  the optimized program, which make up then prefers: $(CARAVEL)"
 	@echo "make package  a static program, its Debian package, RPM and air-gap archive (AIRGAP_IMAGES='a.tar b.tar'), in $(PACKAGE); ARCH=arm64 cross-builds"
 	@echo "make release  those for amd64 and arm64, with checksums, bills of materials and install.sh, in $(RELEASE)"
 	@echo "make ui     rebuild the web UI's bundle"
@@ -59,8 +63,10 @@ deps:
 
 build: deps
 	@deploy/setup/preflight build
-	@echo "==> building caravel (10 to 25 minutes on two cores the first time)"
+	@echo "==> building the optimized caravel"
 	cargo build --release --locked -p caravel
+	@# Cargo leaves the file alone after a change that does not affect it, and `make up` goes by its time.
+	@$(AS_USER) touch $(CARAVEL)
 	@$(call no_test_hooks,$(CARAVEL))
 	@ls -lh $(CARAVEL)
 
@@ -73,11 +79,11 @@ images: lab-ready
 	@deploy/images/make-images $(IMAGES)
 
 # Without apt, the nodes pull their images from a registry.
-up: $(if $(shell command -v apt-get),images,lab-ready) build
-	@deploy/setup/up
+up: $(if $(shell command -v apt-get),images,lab-ready)
+	@program=$$(deploy/setup/program $(TEST_BUILD)) && deploy/setup/up "$$program"
 
 down:
-	@$(CARAVEL) lab down --dir $(LAB)
+	@$(firstword $(wildcard $(LAB_PROGRAM)) $(CARAVEL)) lab down --dir $(LAB)
 	@rm -f .tools/kubeconfig
 
 test: images
@@ -105,8 +111,6 @@ sim: deps
 
 FUZZ_SECONDS ?= 10
 FUZZ_SEED ?= $(shell tests/seed)
-# As in tests/run-all, so that the build of `make test` is reused.
-TEST_BUILD := --workspace --locked --features caravel-sim/sabotage
 fuzz: deps
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test $(TEST_BUILD) --test fuzz -- --nocapture $(ONLY)
 

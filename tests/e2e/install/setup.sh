@@ -56,3 +56,19 @@ has "$output" 'is pinned'
 [[ ! -e $CARAVEL_TOOLS/bin/tool ]]
 "$setup/install-tools" 'tool?' 2> /dev/null
 ok 'a tool follows its pin, falls back to its next source, and is refused if its checksum differs'
+
+checkout="$work/a checkout" optimized=$CARGO_TARGET_DIR/release/caravel
+mkdir -p "$checkout"/deploy/{setup,caravel/src} "${optimized%/*}" "$CARGO_HOME/bin"
+cp "$setup"/{program,env.bash} "$checkout/deploy/setup/"
+fake cargo/bin/cargo true
+fake target/release/caravel true
+sources=("$checkout"/{Cargo.lock,rust-toolchain.toml,deploy/caravel/{Cargo.toml,src/main.rs}})
+touch -d '1 hour ago' "${sources[@]}"
+printf '%s: %s\n' "$optimized" "${checkout// /\\ }/deploy/caravel/src/main.rs" > "$optimized.d"
+is "$("$checkout/deploy/setup/program")" "$optimized"
+for file in "${sources[@]}"; do
+  touch -d '1 hour' "$file"
+  is "$("$checkout/deploy/setup/program" 2> /dev/null)" "$CARGO_TARGET_DIR/debug/caravel"
+  touch -d '1 hour ago' "$file"
+done
+ok '`make up` takes the optimized program only if it is current'
