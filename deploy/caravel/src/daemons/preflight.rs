@@ -107,6 +107,7 @@ mod tests {
             ("node JOIN --token=TOKEN --system-reserved=memory=1Ei", &[], "leaves no memory"),
             ("node JOIN --token=TOKEN", &[("node/csi.json", "{")], "csi.json"),
             ("node JOIN --token=TOKEN", &[("registries.yaml", "[")], "registries.yaml"),
+            ("node JOIN --token=TOKEN", &[("registries.yaml", "configs:\n  a:\n    auth:\n      password: !b")], "quote this value"),
             ("node --node-name=other", &[IDENTITY], "remove node-name"),
             ("node", &[(IDENTITY.0, "{")], "damaged"),
         ];

@@ -26,10 +26,14 @@ pub(crate) enum Event {
         tag: Option<String>,
         anchor: Option<String>,
     },
-    /// The start of a sequence, with its anchor, if any.
-    SequenceStart(Option<String>),
-    /// The start of a mapping, with its anchor, if any.
-    MappingStart(Option<String>),
+    SequenceStart {
+        tag: Option<String>,
+        anchor: Option<String>,
+    },
+    MappingStart {
+        tag: Option<String>,
+        anchor: Option<String>,
+    },
     /// The end of a sequence or a mapping.
     End,
     Other,
@@ -168,12 +172,14 @@ unsafe fn copy_event(event: &sys::yaml_event_t) -> Event {
                     anchor: text(scalar.anchor),
                 }
             }
-            sys::YAML_SEQUENCE_START_EVENT => {
-                Event::SequenceStart(text(event.data.sequence_start.anchor))
-            }
-            sys::YAML_MAPPING_START_EVENT => {
-                Event::MappingStart(text(event.data.mapping_start.anchor))
-            }
+            sys::YAML_SEQUENCE_START_EVENT => Event::SequenceStart {
+                tag: text(event.data.sequence_start.tag),
+                anchor: text(event.data.sequence_start.anchor),
+            },
+            sys::YAML_MAPPING_START_EVENT => Event::MappingStart {
+                tag: text(event.data.mapping_start.tag),
+                anchor: text(event.data.mapping_start.anchor),
+            },
             sys::YAML_SEQUENCE_END_EVENT | sys::YAML_MAPPING_END_EVENT => Event::End,
             _ => Event::Other,
         }

@@ -3,7 +3,8 @@
 //! It reads as Kubernetes does (`sigs.k8s.io/yaml` over go-yaml v2): YAML 1.1 scalars, merge keys, non-string keys, byte
 //! order marks. Nesting and alias expansion are bounded, so time and memory are a small multiple of the input.
 //!
-//! [`to_json`] is for manifests, [`from_str`] for configuration files.
+//! [`to_json`] is for manifests, [`from_str`] for configuration files. A configuration file is refused where Kubernetes
+//! would drop the start of an unquoted value, as in `password: !secret`.
 
 mod encoding;
 mod error;
@@ -14,6 +15,7 @@ mod scalar;
 mod settings;
 mod tree;
 mod typed;
+mod unquoted;
 mod write;
 
 pub use encoding::{decode, read_file};

@@ -18,13 +18,9 @@ pub struct Setting {
 /// Returns the top-level entries in order. A repeated key is listed each time, unless the file uses
 /// a merge key (`<<`). In that case, only the last entry of each key is listed.
 pub fn settings(text: &str) -> Result<Vec<Setting>, Error> {
-    let mut tree = Tree::new(text)?;
-    let Some(root) = tree.next_document()? else {
+    let (tree, Some(root)) = Tree::of_configuration(text)? else {
         return Ok(Vec::new());
     };
-    if let Some(second) = tree.next_document()? {
-        return Err(Error::new("expected one document, found a second").at(second.position));
-    }
     if root.kind != Kind::Mapping {
         return Err(Error::new("expected lines of KEY: VALUE").at(root.position));
     }

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use crate::error::{Error, Position};
 use crate::events::{Event, Events};
 use crate::scalar::{Scalar, resolve};
+use crate::unquoted::{self, STANDARD_TAG_PREFIX};
 
 /// The nesting limit with aliases expanded. serde_json has the same limit.
 const MAX_DEPTH: usize = 128;
@@ -77,6 +78,8 @@ pub(crate) struct Tree<'a> {
     alias_limit: usize,
     /// The bytes that aliases have expanded to so far.
     alias_bytes: usize,
+    /// Whether the mistakes that [`unquoted`] finds are errors.
+    is_configuration: bool,
 }
 
 impl<'a> Tree<'a> {
@@ -91,7 +94,20 @@ impl<'a> Tree<'a> {
             children: Vec::new(),
             alias_limit: ALIAS_CEILING.min(input.len().saturating_mul(ALIAS_FACTOR) + ALIAS_FLOOR),
             alias_bytes: 0,
+            is_configuration: false,
         })
+    }
+
+    /// Parses a configuration file, which has one document at most. Returns its root too, unless
+    /// the file is empty.
+    pub(crate) fn of_configuration(input: &'a str) -> Result<(Self, Option<Node>), Error> {
+        let mut tree = Self::new(input)?;
+        tree.is_configuration = true;
+        let root = tree.next_document()?;
+        if let Some(second) = tree.next_document()? {
+            return Err(Error::new("expected one document, found a second").at(second.position));
+        }
+        Ok((tree, root))
     }
 
     /// The root of the next document that is not empty.
@@ -104,16 +120,21 @@ impl<'a> Tree<'a> {
         let mut root = None;
         loop {
             let (event, at) = self.events.next()?;
+            if self.is_configuration
+                && let Some(mistake) = unquoted::mistake(&event)
+            {
+                return Err(self.with_path(Error::new(mistake).at(at), &open));
+            }
             let (node, extent, anchor) = match event {
                 Event::StreamEnd => break,
                 // After an empty document, the loop goes on to the next document.
                 Event::DocumentEnd if root.is_some() => break,
-                Event::SequenceStart(anchor) => {
+                Event::SequenceStart { anchor, .. } => {
                     open.push(OpenCollection::new(Kind::Sequence, at, anchor));
                     check_depth(open.len(), at)?;
                     continue;
                 }
-                Event::MappingStart(anchor) => {
+                Event::MappingStart { anchor, .. } => {
                     open.push(OpenCollection::new(Kind::Mapping, at, anchor));
                     check_depth(open.len(), at)?;
                     continue;
@@ -169,6 +190,18 @@ impl<'a> Tree<'a> {
         Ok(root)
     }
 
+    /// Adds the path of the node that is being parsed inside the collections `open`.
+    fn with_path(&self, mut error: Error, open: &[OpenCollection]) -> Error {
+        for parent in open.iter().rev() {
+            if parent.node.kind == Kind::Sequence {
+                error = error.prepend_path(&format!("[{}]", parent.children.len()));
+            } else if let [key] = parent.children.as_chunks::<2>().1 {
+                error = error.prepend_path(self.text(*key).unwrap_or_default());
+            }
+        }
+        error
+    }
+
     fn count_alias_bytes(&mut self, bytes: usize) -> Result<(), Error> {
         self.alias_bytes += bytes;
         if self.alias_bytes <= self.alias_limit {
@@ -190,7 +223,7 @@ impl<'a> Tree<'a> {
         position: Position,
     ) -> Result<Node, Error> {
         let start = self.text.len() as u32;
-        let name = tag.and_then(|tag| tag.strip_prefix("tag:yaml.org,2002:"));
+        let name = tag.and_then(|tag| tag.strip_prefix(STANDARD_TAG_PREFIX));
         let mut text = std::borrow::Cow::Borrowed(text);
         let kind = match name {
             None if tag.is_none() && plain => Kind::Plain,

@@ -21,11 +21,7 @@ use crate::tree::{Kind, Node, Tree};
 
 /// Reads a file of one document. An empty file is an empty mapping or list.
 pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    let mut tree = Tree::new(text)?;
-    let root = tree.next_document()?;
-    if let Some(second) = tree.next_document()? {
-        return Err(Error::new("expected one document, found a second").at(second.position));
-    }
+    let (tree, root) = Tree::of_configuration(text)?;
     let node = root.unwrap_or(Node::NULL);
     T::deserialize(Reader { tree: &tree, node }).map_err(|error| error.at(node.position))
 }
