@@ -51,7 +51,8 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
                 all.extend(list.context("list join tokens")?.items);
             }
             println!("{:<14} {:<7} {:<20} DESCRIPTION", "ID", "ROLE", "EXPIRES");
-            for line in all.iter().filter_map(row) {
+            let now = now_seconds();
+            for line in all.iter().filter_map(|secret| row(secret, now)) {
                 println!("{line}");
             }
         }
@@ -78,12 +79,12 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
 }
 
 /// The line of `caravel token list` for a Secret that holds a token.
-fn row(secret: &Secret) -> Option<String> {
-    let lifetime = |expires: Option<u64>| {
-        expires.map_or_else(
-            || "never".to_owned(),
-            |at| format!("in {} min", seconds_until(at) / 60),
-        )
+fn row(secret: &Secret, now: u64) -> Option<String> {
+    let lifetime = |expires: Option<u64>| match expires.map(|at| at.saturating_sub(now)) {
+        None => "never".to_owned(),
+        Some(0) => "expired".to_owned(),
+        Some(seconds @ 1..60) => format!("in {seconds} s"),
+        Some(seconds) => format!("in {} min", seconds / 60),
     };
     let (id, role, expires, description) = if let Some(token) = StoredToken::from_secret(secret) {
         let role = token.scope.to_string();
@@ -139,11 +140,7 @@ pub async fn create_join_token(
 ) -> anyhow::Result<String> {
     check_description(description)?;
     let (kubeconfig, secrets) = admin_api(admin).await?;
-    let now = caravel_host::clock::machine()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs();
-    let expires = (!ttl.is_zero()).then(|| now + ttl.as_secs());
+    let expires = (!ttl.is_zero()).then(|| now_seconds() + ttl.as_secs());
     let hash = caravel_auth::certificate::hash_of_first(&kubeconfig.ca)
         .context("the kubeconfig holds no CA certificate")?;
     let (token, stored) = join::create(&hash, scope, expires, description);
@@ -167,11 +164,29 @@ async fn admin_client(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, kube::Cl
     Ok((kubeconfig, client))
 }
 
-fn seconds_until(at: u64) -> u64 {
-    at.saturating_sub(
-        caravel_host::clock::machine()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs(),
-    )
+fn now_seconds() -> u64 {
+    caravel_host::clock::machine()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_listed_as_expired_from_the_second_that_it_is_refused() {
+        for (expires, expected) in [
+            (None, " never "),
+            (Some(1), " expired "),
+            (Some(1000), " expired "),
+            (Some(1001), " in 1 s "),
+            (Some(1060), " in 1 min "),
+        ] {
+            let (_, stored) = join::create("hash", Scope::Node, expires, "");
+            let line = row(&stored.to_secret().unwrap(), 1000).unwrap();
+            assert!(line.contains(expected), "{line}");
+        }
+    }
 }
