@@ -467,7 +467,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         (
             whose.clone(),
             validity,
-            "copy /etc/caravel/kubeconfig.yaml again from a server, which keeps it renewed",
+            "get a new kubeconfig in the same way as this one. An administrator issues a user's with `caravel kubeconfig --user NAME --group GROUP`",
         )
     });
     let servers = facts

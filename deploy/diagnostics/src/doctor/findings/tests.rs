@@ -336,6 +336,19 @@ fn a_ca_is_called_ca_in_the_message_but_authority_in_the_subject_field() {
 }
 
 #[test]
+fn a_user_with_an_expired_certificate_is_not_sent_to_the_administrators_kubeconfig() {
+    let mut facts = healthy();
+    let expired = Span {
+        from: NOW - YEAR,
+        until: NOW - 1,
+    };
+    facts.certificates = vec![("user joe".into(), Ok(expired))];
+    let found = findings(&facts);
+    assert!(found[0].remedy.contains("caravel kubeconfig --user"));
+    assert!(!found[0].remedy.contains("/etc/caravel"));
+}
+
+#[test]
 fn the_remedies_for_an_upstream_kubelet_name_the_kubelet() {
     let mut facts = healthy();
     let stock = |name, ready: &str| NodeFacts {
