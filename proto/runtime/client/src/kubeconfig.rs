@@ -38,6 +38,10 @@ pub enum KubeconfigError {
     Unknown(&'static str, String),
     #[error("the kubeconfig's token is empty or contains a control character")]
     Token,
+    #[error(
+        "the kubeconfig's cluster has a proxy-url, and caravel cannot use a proxy: run the command on a server, or remove proxy-url to connect directly"
+    )]
+    Proxy,
     #[error("{0}")]
     Loader(kube::config::KubeconfigError),
     #[error(transparent)]

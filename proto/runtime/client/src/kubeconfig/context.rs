@@ -160,9 +160,6 @@ impl Context {
         // No proxy is ever used. But if `proxy_url` is unset, kube's loader reads HTTPS_PROXY, and
         // fails if it cannot parse the value. So the loader gets a placeholder.
         let proxy_url = cluster.proxy_url.replace("/".to_owned());
-        if proxy_url.as_ref().is_some_and(|url| !url.is_empty()) {
-            tracing::warn!("the kubeconfig's proxy-url is not supported: connecting directly");
-        }
         let mut config = kube::Config::try_from(single_context(cluster, auth))
             .map_err(KubeconfigError::Loader)?;
         // An exec plugin is told about the cluster, and must see the original `proxy_url`.

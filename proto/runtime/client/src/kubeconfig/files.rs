@@ -65,12 +65,23 @@ impl Files {
 
     /// The current context, ready for requests. Blocks while its exec plugin runs, if it has one.
     pub fn authenticate(&self) -> Result<Kubeconfig, KubeconfigError> {
-        Context::current(&self.merged)?.with_plugins()
+        self.direct_context()?.with_plugins()
     }
 
     /// The current context with only its certificate or token.
     pub fn without_plugins(&self) -> Result<Kubeconfig, KubeconfigError> {
-        Context::current(&self.merged)?.without_plugins()
+        self.direct_context()?.without_plugins()
+    }
+
+    /// The current context, unless its cluster must be reached through a proxy. A direct connection
+    /// would bypass that proxy, and could reach another host that has the same address.
+    fn direct_context(&self) -> Result<Context, KubeconfigError> {
+        let context = Context::current(&self.merged)?;
+        let proxy_url = context.cluster.proxy_url.as_deref();
+        if proxy_url.is_some_and(|url| !url.is_empty()) {
+            return Err(KubeconfigError::Proxy);
+        }
+        Ok(context)
     }
 
     /// The merged files as YAML.

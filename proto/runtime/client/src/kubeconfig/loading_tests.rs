@@ -134,6 +134,21 @@ fn broken_credentials_are_explained_without_secrets() {
 }
 
 #[test]
+fn only_a_context_whose_cluster_has_a_proxy_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config");
+    let text = "contexts: [{name: far, context: {cluster: far}}, {name: near, context: {cluster: near}}]\n\
+         clusters: [{name: far, cluster: {server: 'https://a.test', proxy-url: 'socks5://b.test'}}, \
+         {name: near, cluster: {server: 'https://a.test', proxy-url: ''}}]";
+    std::fs::write(&path, text).unwrap();
+    let far = Files::read(&path, Some("far")).unwrap();
+    assert!(matches!(far.authenticate(), Err(KubeconfigError::Proxy)));
+    assert!(matches!(far.without_plugins(), Err(KubeconfigError::Proxy)));
+    let near = Files::read(&path, Some("near")).unwrap();
+    assert_eq!(near.without_plugins().unwrap().server, "https://a.test");
+}
+
+#[test]
 fn a_certificate_plugin_runs_once() {
     let dir = tempfile::tempdir().unwrap();
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
