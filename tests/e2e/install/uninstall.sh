@@ -46,7 +46,11 @@ for file in "${foreign[@]}"; do on_node install -D /dev/null "$file"; done
 has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel was removed from this machine'
 is "$(on_node find /var/lib/caravel/node -type f ! -name mine ! -name own)" "/var/lib/caravel/node/volumes/$volume/file"
 ok '--keep-data keeps the volumes, and nothing else of the node'
-has "$(on_node "$CARAVEL" uninstall --yes)" 'kept the other files in /var/lib/caravel/node'
+has "$(on_node "$CARAVEL" uninstall --yes)" "default/data in /var/lib/caravel/node/volumes/$volume"
+is "$(on_node cat "/var/lib/caravel/node/volumes/$volume/file")" kept
+ok 'volumes are listed by their claims, and kept without --delete-volumes'
+has "$(on_node "$CARAVEL" uninstall --yes --delete-volumes)" 'kept the other files in /var/lib/caravel/node'
+on_node test ! -e "/var/lib/caravel/node/volumes/$volume"
 is "$(on_node ls /var/lib/caravel/node/disk)" own 'a disk that was mounted below the node'
 on_node umount /var/lib/caravel/node/disk
 on_node rm "${foreign[@]}"

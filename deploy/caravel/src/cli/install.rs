@@ -38,7 +38,10 @@ pub struct UninstallArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     pub yes: bool,
-    /// Keep the server's data, its encryption keys, the configuration and the node's local-path volumes.
+    /// Keep the server's data, its encryption keys and the configuration.
     #[arg(long)]
     pub keep_data: bool,
+    /// Also delete the data of the node's local-path volumes, which is otherwise kept.
+    #[arg(long, conflicts_with = "keep_data")]
+    pub delete_volumes: bool,
 }

@@ -1,5 +1,6 @@
 //! `caravel uninstall`: removes Caravel from this machine, and keeps every file that Caravel did
-//! not create. The command prompts before it deletes data.
+//! not create. The command prompts before it deletes data, and keeps the data of local volumes
+//! unless `--delete-volumes` is set.
 //!
 //! The module `owned` lists the files that Caravel creates, as name patterns below its directories.
 //!
@@ -25,6 +26,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 mod owned;
+mod volumes;
 
 const DATA: &str = "/var/lib/caravel";
 const RUN: &str = "/run/caravel";
@@ -108,10 +110,20 @@ impl InstallPaths {
         all
     }
 
-    /// The data that is deleted unless `--keep-data` is set: volumes, the datastore, keys and the
-    /// configuration.
-    fn data(&self) -> Vec<FilePattern> {
-        let mut all = owned::below(&self.node_data_dir, owned::VOLUMES);
+    fn volumes(&self) -> Vec<FilePattern> {
+        owned::below(&self.node_data_dir, owned::VOLUMES)
+    }
+
+    /// The data that `args` select for deletion: the datastore, keys and the configuration unless
+    /// `--keep-data` is set, and the volumes only if `--delete-volumes` is set.
+    fn data(&self, args: &UninstallArgs) -> Vec<FilePattern> {
+        if args.keep_data {
+            return Vec::new();
+        }
+        let mut all = owned::below(&self.node_data_dir, owned::DELETED_VOLUMES);
+        if args.delete_volumes {
+            all.extend(self.volumes());
+        }
         all.extend(owned::below(&self.server_data_dir, owned::SERVER));
         all.extend(owned::below(&self.etc, owned::ETC));
         all
@@ -139,6 +151,7 @@ pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
         dry_run: false,
         yes: true,
         keep_data: true,
+        delete_volumes: false,
     };
     Box::pin(uninstall(&args, config, true)).await.map(drop)
 }
@@ -165,12 +178,18 @@ async fn uninstall(
         "uninstalling needs root privileges: run it as root"
     );
     let install_paths = InstallPaths::read(config)?;
-    let (mut to_remove, data) = (install_paths.node_files(), install_paths.data());
-    let loses_data = !args.keep_data && data.iter().any(|files| !files.paths().is_empty());
-    if !args.keep_data {
-        to_remove.extend(data);
-    }
+    let (mut to_remove, data) = (install_paths.node_files(), install_paths.data(args));
+    let loses_data = data.iter().any(|files| !files.paths().is_empty());
+    to_remove.extend(data);
     print_removals(&to_remove);
+    let heading = if args.delete_volumes {
+        "It deletes the volumes of these claims permanently:"
+    } else if args.keep_data {
+        "It keeps the volumes of these claims:"
+    } else {
+        "Without --delete-volumes, it keeps the volumes of these claims:"
+    };
+    volumes::print(heading, &install_paths.volumes());
     if args.dry_run {
         println!("(nothing was done)");
         return Ok(ExitCode::SUCCESS);
@@ -437,6 +456,29 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn volumes_are_deleted_only_with_their_flag() {
+        let root = tempfile::tempdir().unwrap();
+        let name = "pvc-5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b_shop_data";
+        fs::create_dir_all(root.path().join("volumes").join(name)).unwrap();
+        let config = root.path().join("config.yaml");
+        let keys = ["node-data-dir", "server-data-dir", "etc-dir"];
+        let lines = keys.map(|key| format!("{key}: {}\n", root.path().display()));
+        fs::write(&config, lines.concat()).unwrap();
+        let install_paths = InstallPaths::read(&config).unwrap();
+        for (keep_data, delete_volumes) in [(false, false), (true, false), (false, true)] {
+            let args = UninstallArgs {
+                dry_run: false,
+                yes: true,
+                keep_data,
+                delete_volumes,
+            };
+            let data = install_paths.data(&args);
+            let mut deleted = data.iter().flat_map(FilePattern::paths);
+            assert_eq!(deleted.any(|path| path.ends_with(name)), delete_volumes);
+        }
+    }
 
     #[test]
     fn configuration_errors_are_ignored_except_in_the_keys_for_paths() {

@@ -49,7 +49,9 @@ pub(super) const NODE_KEYS: &[&str] = &[
     ".caravel-offline-cache.key.part",
 ];
 /// The data of local volumes, below `node-data-dir`.
-pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
+pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*"];
+/// The remains of local volumes that the cluster has deleted, below `node-data-dir`.
+pub(super) const DELETED_VOLUMES: &[&str] = &["volumes/.going/pvc-<id>_*"];
 pub(super) const KUBELET: &[&str] = &["pods/<id>"];
 pub(super) const POD_LOGS: &[&str] = &["*_*_<id>"];
 /// The server's files, below `server-data-dir`.
