@@ -10,6 +10,8 @@ chmod 777 $share
 echo "$share *(rw,sync,insecure,no_root_squash,no_subtree_check)" > /etc/exports
 printf '[nfsd]\ngrace-time=10\nvers4.0=y\n' > /etc/nfs.conf.d/vm.conf
 systemctl start nfs-server
+# The node must start it again for the locks of version 3.
+systemctl stop rpc-statd
 trap 'nft delete table inet outage 2> /dev/null || true' EXIT
 inline() { sleeper "$1" "volumes: [{name: v, nfs: {server: $server, path: $2, ${3:-}}}]" 'volumeMounts: [{name: v, mountPath: /data}]'; }
 options() { kubectl exec "$1" -- grep ' /data ' /proc/mounts; }
@@ -24,6 +26,7 @@ inline reader $share 'readOnly: true'
 inline missing /srv/none
 ready v3 v4 newest reader
 has "$(options v3)" noatime,vers=3
+has "$(options v3)" local_lock=none
 has "$(options v4)" vers=4.0
 has "$(options newest)" vers=4.2
 kubectl exec v4 -- sh -c 'echo shared > /data/file'

@@ -14,7 +14,6 @@ const REMOTE: [&str; 7] = ["nfs", "fuse", "ceph", "cifs", "smb", "9p", "lustre"]
 pub struct MountEntry {
     /// The file system type, such as `ext4`.
     pub(crate) kind: String,
-    pub(crate) source: String,
     /// The options of the mount and of its file system.
     pub(crate) options: Vec<String>,
     /// Whether the kernel considers the mount's source directory deleted, so that it cannot be
@@ -29,14 +28,13 @@ impl MountEntry {
         let mount = Vec::from_iter(mount.split(' '));
         let mut file_system = file_system.split(' ');
         let kind = file_system.next()?.to_owned();
-        let source = file_system.next()?.to_owned();
         // In a line of `mountinfo`, index 3 is the mount's source directory, and index 5 has its
         // options.
         let options = mount.get(5)?.split(',');
-        let options = options.chain(file_system.next()?.split(','));
+        // The file system's options follow its type and its source.
+        let options = options.chain(file_system.nth(1)?.split(','));
         Some(Self {
             kind,
-            source,
             options: options.map(str::to_owned).collect(),
             is_unlinked: mount.get(3)?.ends_with("//deleted"),
         })
@@ -61,14 +59,6 @@ pub(crate) fn find(target: &Path) -> io::Result<Option<MountEntry>> {
     let target = as_in_mount_table(target);
     let found = mounts::mount_points(&table).filter(|(path, _)| *path == target);
     Ok(found.last().and_then(|(_, line)| MountEntry::parse(line)))
-}
-
-pub(crate) fn all() -> io::Result<Vec<MountEntry>> {
-    let table = mounts::table()?;
-    let lines = mounts::mount_points(&table);
-    Ok(lines
-        .filter_map(|(_, line)| MountEntry::parse(line))
-        .collect())
 }
 
 /// Resolves the symlinks in `path`, so that it can be compared with the mount table. The node's

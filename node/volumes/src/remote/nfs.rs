@@ -4,17 +4,17 @@
 //! options name no version, the newest one that the server supports is negotiated, as `mount.nfs`
 //! does. A path that is already mounted is not accessed, since its server may be down.
 //!
-//! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. If
-//! either is missing, `mount.nfs` would refuse to mount. This module mounts with `nolock` instead,
-//! so that locks are local to the node. The node warns about that (`guarantees.rs`).
+//! Version 3 is mounted only if the server's file locks work ([`locks`]), or if the options say
+//! where locks are kept, as `nolock` does. With local locks, two pods can hold the same lock.
 //!
 //! [`attempts`] lists the mounts to try, and [`negotiate`] tries them. Without mount options, the
-//! order is `vers=4.2`, `vers=4.1`, `vers=4.0`, `vers=3,lock`, and `vers=3,nolock`.
+//! order is `vers=4.2`, `vers=4.1`, `vers=4.0` and `vers=3,lock`.
 
+mod locks;
 mod rpc;
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use nix::mount::MsFlags;
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mounts::mount_options;
-use crate::mounts::mount_table::{self, MountEntry};
 use crate::mounts::mounter::{FileSystem, Mounter};
+use locks::NoLocks;
 
 const PORT: u16 = 2049;
 const PING_TIMEOUT: Duration = Duration::from_secs(8);
@@ -57,7 +57,15 @@ pub(crate) fn mount_blocking(
     target: &Path,
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
-    negotiate(&source, options, target, mounter).map_err(|error| match error.raw_os_error() {
+    let mounted = reachable_address(&source.server, port(options)).and_then(|server| {
+        negotiate(
+            &source.path,
+            &attempts(&source, options, server),
+            || locks::prepare(server.ip()),
+            |file_system| mounter.file_system(file_system, target),
+        )
+    });
+    mounted.map_err(|error| match error.raw_os_error() {
         Some(ENODEV) => Cause::NoFileSystem("nfs"),
         _ => Cause::Server {
             server: source.server,
@@ -66,53 +74,51 @@ pub(crate) fn mount_blocking(
     })
 }
 
-/// Tries each of the [`attempts`] until a mount succeeds. If the server has refused the path, that
+/// Tries each of the [`attempts`] until a mount succeeds. If the server has refused `path`, that
 /// error is reported in preference to the last one.
 fn negotiate(
-    source: &NFSVolumeSource,
-    options: &[String],
-    target: &Path,
-    mounter: &dyn Mounter,
+    path: &str,
+    attempts: &[Attempt],
+    prepare_locks: impl Fn() -> Result<(), NoLocks>,
+    mount: impl Fn(&FileSystem) -> io::Result<()>,
 ) -> io::Result<()> {
-    let server = reachable_address(&source.server, port(options))?;
     let mut first_refusal = None;
-    let mut last_error = io::Error::from(io::ErrorKind::Unsupported);
-    for Attempt {
-        file_system,
-        adds_locks,
-    } in attempts(source, options, server)
-    {
-        if adds_locks && !can_lock(&file_system, server) {
+    let mut last_error = None;
+    let mut no_locks = None;
+    for attempt in attempts {
+        if attempt.needs_locks
+            && let Err(why) = prepare_locks()
+        {
+            no_locks = Some(why);
             continue;
         }
-        let Err(error) = mounter.file_system(&file_system, target) else {
+        let Err(error) = mount(&attempt.file_system) else {
             return Ok(());
         };
         match error.raw_os_error() {
             // The kernel has no NFS client, so no version can work.
             Some(ENODEV) => return Err(error),
-            // An attempt with `nolock` follows.
-            _ if adds_locks => last_error = error,
             // This version is not supported, so try the next one.
-            Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last_error = error,
+            Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last_error = Some(error),
             // The path may be exported for version 3 only.
             Some(ENOENT | EPERM) => first_refusal = first_refusal.or(Some(error)),
             // Another version would not help with any other error.
             _ => {
-                last_error = error;
+                last_error = Some(error);
                 break;
             }
         }
     }
-    let error = first_refusal.unwrap_or(last_error);
-    let hint = match error.raw_os_error() {
-        Some(EINVAL) => "; check mountOptions",
-        _ => "",
-    };
-    Err(io::Error::other(format!(
-        "mount {}: {error}{hint}",
-        source.path
-    )))
+    let mut reasons = Vec::new();
+    if let Some(error) = first_refusal.or(last_error) {
+        reasons.push(error.to_string());
+        if error.raw_os_error() == Some(EINVAL) {
+            reasons.push("check mountOptions".to_owned());
+        }
+    }
+    reasons.extend(no_locks.map(|why| why.to_string()));
+    let reasons = reasons.join("; ");
+    Err(io::Error::other(format!("mount {path}: {reasons}")))
 }
 
 pub(crate) fn port(options: &[String]) -> u16 {
@@ -140,32 +146,10 @@ fn reachable_address(server: &str, port: u16) -> io::Result<SocketAddr> {
     Err(last_error)
 }
 
-/// Whether a version 3 mount can use the server's file locks.
-fn can_lock(file_system: &FileSystem, server: SocketAddr) -> bool {
-    let port_mapper = |host| SocketAddr::new(host, rpc::PORT_MAPPER_PORT);
-    !shares_local_locks(file_system, &mount_table::all().unwrap_or_default())
-        && rpc::is_running(port_mapper(Ipv4Addr::LOCALHOST.into()), rpc::STATD)
-        && rpc::is_running(port_mapper(server.ip()), rpc::LOCK_MANAGER)
-}
-
-/// Whether the export is already mounted with `nolock`. A node's mounts of one export see each
-/// other's local locks, but a new mount that used the server's locks would not see the local ones.
-fn shares_local_locks(file_system: &FileSystem, mounts: &[MountEntry]) -> bool {
-    let is_same = |mount: &MountEntry| {
-        mount.source.trim_end_matches('/') == file_system.source.trim_end_matches('/')
-    };
-    !file_system.options.contains("nosharecache")
-        && mounts
-            .iter()
-            .any(|mount| is_same(mount) && mount.has("nolock"))
-}
-
-#[derive(Debug, PartialEq)]
 struct Attempt {
     file_system: FileSystem,
-    /// Whether the attempt turns on version 3 locking that the options did not request. If so, an
-    /// attempt with `nolock` follows.
-    adds_locks: bool,
+    /// Whether this is version 3, and the options do not say where its locks are kept.
+    needs_locks: bool,
 }
 
 /// Lists the mounts to try, in order.
@@ -198,27 +182,20 @@ fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) ->
     for version in versions {
         let mut kernel_options = vec![format!("vers={version}"), format!("addr={}", server.ip())];
         kernel_options.extend(rest.iter().map(|option| (*option).to_owned()));
-        let file_system = |lock_option: &str| FileSystem {
+        let needs_locks = version.starts_with('3') && !mount_options::specifies_locking(&rest);
+        if needs_locks {
+            kernel_options.push("lock".to_owned());
+        }
+        let file_system = FileSystem {
             kind: "nfs",
             source: format!("{host}:{}", source.path),
             flags,
-            options: kernel_options.join(",") + lock_option,
+            options: kernel_options.join(","),
         };
-        if version.starts_with('3') && !mount_options::specifies_locking(&rest) {
-            in_order.push(Attempt {
-                file_system: file_system(",lock"),
-                adds_locks: true,
-            });
-            in_order.push(Attempt {
-                file_system: file_system(",nolock"),
-                adds_locks: false,
-            });
-        } else {
-            in_order.push(Attempt {
-                file_system: file_system(""),
-                adds_locks: false,
-            });
-        }
+        in_order.push(Attempt {
+            file_system,
+            needs_locks,
+        });
     }
     in_order
 }
@@ -258,8 +235,7 @@ mod tests {
                 "vers=4.2,addr=10.0.0.7",
                 "vers=4.1,addr=10.0.0.7",
                 "vers=4.0,addr=10.0.0.7",
-                "vers=3,addr=10.0.0.7,lock",
-                "vers=3,addr=10.0.0.7,nolock"
+                "vers=3,addr=10.0.0.7,lock"
             ]
         );
         assert_eq!(all[0].source, "files:/data");
@@ -278,26 +254,31 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_uses_local_locks_if_its_export_is_already_mounted_with_nolock() {
-        for (mounted, options, expected) in [
-            ("files:/data rw,nolock", "vers=3", true),
-            ("files:/data rw", "vers=3", false),
-            ("files:/other rw,nolock", "vers=3", false),
-            ("files:/data rw,nolock", "vers=3,nosharecache", false),
+    fn version_3_is_mounted_without_the_servers_locks_only_on_request() {
+        let source = NFSVolumeSource::default();
+        let server = "10.0.0.7:2049".parse().unwrap();
+        // The columns are the `mountOptions`, the state of the locks, the only options that the
+        // kernel accepts, and a part of the error, if there must be one.
+        for (options, locks, accepted, expected) in [
+            ("", Ok(()), ",lock", None),
+            ("", Ok(()), "nolock", Some("mount /data: ")),
+            ("", Err(NoLocks::Statd), "vers=4.1", None),
+            ("", Err(NoLocks::Statd), "vers=3", Some("rpc.statd")),
+            ("vers=3", Err(NoLocks::Server), "vers=3", Some("manager")),
+            ("nolock", Err(NoLocks::Statd), "vers=3", None),
         ] {
-            let line = format!("1 0 0:9 / /m rw - nfs {mounted}");
-            let mounts = [MountEntry::parse(line.as_bytes()).unwrap()];
-            let file_system = FileSystem {
-                kind: "nfs",
-                source: "files:/data/".into(),
-                flags: MsFlags::empty(),
-                options: options.into(),
+            let mount = |file_system: &FileSystem| {
+                if file_system.options.contains(accepted) {
+                    return Ok(());
+                }
+                Err(io::Error::from_raw_os_error(EPROTONOSUPPORT))
             };
-            assert_eq!(
-                shares_local_locks(&file_system, &mounts),
-                expected,
-                "{line}"
-            );
+            let all = attempts(&source, &[options.to_owned()], server);
+            let result = negotiate("/data", &all, || locks, mount);
+            match (result.err().map(|error| error.to_string()), expected) {
+                (Some(text), Some(part)) => assert!(text.contains(part), "{text}"),
+                (text, _) => assert_eq!(text.as_deref(), expected, "{options} {accepted}"),
+            }
         }
     }
 }

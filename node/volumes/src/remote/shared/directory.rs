@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use caravel_api::csi::digest;
-use caravel_pod::shared_fs::Share;
+use caravel_pod::shared_fs::{Engine, Share};
 use rustix::fs::{Mode, OFlags, fchmod, fsync, mkdirat};
 use rustix::io::Errno;
 
@@ -37,12 +37,16 @@ pub enum Change {
 /// [`Cause::Blocked`] until the change has finished.
 pub fn poll(
     change: Change,
-    share: Share,
+    mut share: Share,
     secret: Secret,
     kubelet_dir: &Path,
     cgroup_parent: String,
     mounter: Arc<dyn Mounter>,
 ) -> Result<(), Cause> {
+    if share.engine == Engine::Nfs {
+        // A change takes no file lock, so any node can make it, also one without `rpc.statd`.
+        share.options.push("nolock".to_owned());
+    }
     let queue = digest(&[&format!("{change:?} {:?}", share.servers), &share.path]);
     let home = kubelet_dir.join(QUEUES).join(queue).join(&share.directory);
     let operation_path = home.clone();
