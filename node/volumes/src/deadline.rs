@@ -44,6 +44,10 @@ pub enum Operation {
     Share,
     /// Creates or deletes a volume's directory on a shared file system.
     ShareDirectory,
+    /// Opens the device of a raw block volume.
+    HoldDevice,
+    /// Closes the devices of a pod's raw block volumes.
+    ReleaseDevices,
     SubPath,
     /// Applies `fsGroup` to a CSI volume.
     FsGroup,

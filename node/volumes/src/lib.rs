@@ -38,5 +38,6 @@ pub use remote::{health, probe, shared};
 pub use setup::{refresh, setup};
 pub use sources::downward::Facts;
 pub use sources::persistent::source as bound_volume;
+pub use sources::raw_block::release_devices;
 pub use sources::{content, downward, image, local_path};
 pub use teardown::teardown;

@@ -3,6 +3,7 @@
 pub mod device;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
+pub mod loop_device;
 pub mod mount_options;
 pub mod mount_table;
 pub mod mounter;

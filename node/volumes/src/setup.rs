@@ -22,7 +22,7 @@ use crate::remote::nfs;
 use crate::sources::content::{Files, MAX_BYTES, files, fs_group};
 use crate::sources::downward::Facts;
 use crate::sources::host_path;
-use crate::sources::persistent;
+use crate::sources::{persistent, raw_block};
 
 mod huge_pages;
 mod memory;
@@ -126,6 +126,9 @@ fn setup_volume(
 ) -> Result<PathBuf, Cause> {
     // A CSI driver has already published this volume.
     if let Some(path) = objects.published.get(&volume.name) {
+        if persistent::is_raw_block(pod, volume, objects) {
+            raw_block::hold(pod_dir, &volume.name, path, mounter)?;
+        }
         return Ok(path.clone());
     }
     if let Some(source) = &volume.host_path {

@@ -7,3 +7,4 @@ pub mod image;
 pub mod local;
 pub mod local_path;
 pub mod persistent;
+pub mod raw_block;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::{Mounter, may_block};
+use crate::sources::raw_block::release_devices;
 
 /// Unmounts everything below the Pod's directory, then deletes the directory. A missing directory
 /// is not an error. Returns the mount points whose unmount timed out, and whose file systems are
@@ -15,6 +16,7 @@ use crate::mounts::mounter::{Mounter, may_block};
 /// # Errors
 /// Something cannot be unmounted or deleted. The caller should retry later.
 pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
+    release_devices(pod_dir, mounter).map_err(io::Error::other)?;
     let mut blocked = Vec::new();
     for mounted in mounter.mount_points_below(pod_dir)? {
         // Unmounting can block if the node did not create the volume itself, as with NFS. Only such

@@ -36,10 +36,16 @@ kubectl exec raw -- sh -c 'echo bytes | dd of=/dev/v conv=fsync 2> /dev/null'
 is "$(head -c 5 "$work/raw")" bytes
 watch_shows 20 'it has no file system but is not blank' events_of used
 is "$(head -n 1 "$work/used")" 'not a file system'
-kubectl delete pod blank used > /dev/null
+# The kernel removes a loop device, and frees its number, only once nobody has it open.
+losetup --detach "${devices[2]}"
+unset 'devices[2]'
+kubectl exec raw -- sh -c 'echo again | dd of=/dev/v conv=fsync 2> /dev/null'
+is "$(head -c 5 "$work/raw")" again
+kubectl delete pod blank used raw > /dev/null
+eventually 20 gives '' losetup --associated "$work/raw"
 eventually 20 on node-2 "! grep ^${devices[0]}\  /proc/mounts"
 pod again 'persistentVolumeClaim: {claimName: blank, readOnly: true}' | create
 ready again
 is "$(kubectl exec again -- cat /data/file)" kept
 shows 'Read-only file system' kubectl exec again -- touch /data/file
-ok "a block device is formatted once and only if blank, or is passed on raw"
+ok "a block device is formatted once and only if blank, or is passed on raw and held open"

@@ -59,13 +59,20 @@ kubectl patch pvc one --patch '{"spec": {"resources": {"requests": {"storage": "
 kubectl patch pv one --patch '{"spec": {"capacity": {"storage": "2Mi"}}}' > /dev/null
 kubectl patch pvc one --subresource=status --patch '{"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}}' > /dev/null
 pod inline 'nodeName: node-2, volumes: [{name: data, csi: {driver: test.example.com}}]' 'volumeMounts: [{name: data, mountPath: /data}]'
-mknod "$work/volumes/raw" b 7 250
+truncate -s 1M "$work/disk"
+device=$(losetup --find --show "$work/disk")
+cp -a "$device" "$work/volumes/raw"
 volume raw Block; user raw node-2 raw 'volumeDevices: [{name: data, devicePath: /mnt/raw}], securityContext: {readOnlyRootFilesystem: true}'; attach raw node-2
 ready inline raw
-gives 'block special file 7 fa' inside raw 'stat -c "%F %t %T" /mnt/raw'
+gives "$(stat -c '%F %t %T' "$device")" inside raw 'stat -c "%F %t %T" /mnt/raw'
+# The kernel removes a loop device, and frees its number, only once nobody has it open.
+losetup --detach "$device"
+shows "$device" losetup --associated "$work/disk"
+kubectl delete pod raw --wait=false > /dev/null
 watch_gives 60 2Mi field pvc/one '{.status.capacity.storage}{.status.allocatedResourceStatuses}'
 is "$(calls 'expand one 2097152')" 1
 eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' api /api/v1/nodes/node-1/proxy/metrics
+eventually 60 gives '' losetup --associated "$work/disk"
 ok "inline volumes, block volumes, expansion and the driver's statistics"
 end_of_main_path
 
@@ -84,7 +91,7 @@ event FailedMount 'MountVolume.MountDevice failed for volume "refuse" : rpc erro
 ready lie; inside lie 'echo rows > /data/file'
 kubectl delete pod lie --wait=false > /dev/null
 event FailedUnmount 'the driver left'
-kubectl delete pod refuse inline raw --timeout=60s > /dev/null
+kubectl delete pod refuse inline --timeout=60s > /dev/null
 is "$(calls 'unstage refuse') $(attachment lie spec.nodeName) $(< "$work/volumes/lie/file")" '0 node-2 rows'
 rm "$work"/fault.*
 ready hang; kubectl wait --for=delete pod/lie --timeout=60s > /dev/null

@@ -33,16 +33,15 @@ impl Csi {
         if uses.is_empty() {
             return Ok(());
         }
-        // Unmount the subPaths first, since they would keep their volume's device busy.
-        let directory = self
-            .settings
-            .kubelet_dir
-            .join("pods")
-            .join(uid)
-            .join("volume-subpaths");
+        // Release the raw block devices and the subPaths first, since they keep a device busy.
+        let pod_dir = self.settings.kubelet_dir.join("pods").join(uid);
         let mounter = self.mounter.clone();
-        let unmounted = spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter));
-        unmounted.await.map_err(CsiError::Unmount)?;
+        let released = spawn_blocking(move || {
+            caravel_volumes::release_devices(&pod_dir, &*mounter).map_err(CsiError::Mount)?;
+            caravel_volumes::teardown(&pod_dir.join("volume-subpaths"), &*mounter)
+                .map_err(CsiError::Unmount)
+        });
+        released.await?;
         let teardowns = uses.iter().map(|(target, volume_use)| async move {
             let result = tear_down_volume(self, uid, target, volume_use).await;
             result.map_err(|error| {

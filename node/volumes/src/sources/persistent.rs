@@ -4,10 +4,10 @@
 //! NFS volumes. Other in-tree sources are rejected with an error that names them. `FetchedObjects` holds
 //! the claims and PersistentVolumes that the node has fetched for the pod.
 
-use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use caravel_api::ObjectMetaExt;
+use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 
 use crate::deadline::Operation;
@@ -15,7 +15,7 @@ use crate::error::Cause;
 use crate::mounts::mounter::Mounter;
 use crate::needs::{Claimed, FetchedObjects};
 use crate::remote::nfs;
-use crate::sources::{host_path, local};
+use crate::sources::{host_path, local, raw_block};
 
 /// Sets up the volume that is bound to the claim `name`, and returns its path on the node.
 pub(crate) fn setup(
@@ -30,11 +30,9 @@ pub(crate) fn setup(
     if spec.volume_mode.as_deref() == Some("Block") {
         let unsupported = || Cause::Unsupported("Block (spec.volumeMode)".into());
         let path = spec.local.ok_or_else(unsupported)?.path;
-        return match std::fs::metadata(&path) {
-            Ok(found) if found.file_type().is_block_device() => Ok(path.into()),
-            Ok(_) => Err(Cause::Field(format!("{path} is not a block device"))),
-            Err(_) => Err(Cause::NoPath(path)),
-        };
+        // A link may later name another device, so the containers get the device that is held.
+        let device = std::fs::canonicalize(&path).map_err(|_| Cause::NoPath(path.clone()))?;
+        return raw_block::hold(pod_dir, &volume.name, &device, mounter).map(|()| device);
     }
     if let Some(source) = &spec.host_path {
         return host_path::prepare(source);
@@ -64,6 +62,13 @@ pub(crate) fn setup(
         return Ok(target);
     }
     Err(Cause::Unsupported(kind_name(&spec).into()))
+}
+
+/// Whether the pod's `volume` is a claim whose PersistentVolume has the mode `Block`.
+pub(crate) fn is_raw_block(pod: &Pod, volume: &Volume, objects: &FetchedObjects) -> bool {
+    let claimed = claim_of(&pod.metadata, volume).and_then(|name| objects.claims.get(&name));
+    let spec = claimed.and_then(|claimed| claimed.volume.as_ref()?.spec.as_ref());
+    spec.is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
 }
 
 /// Returns the spec and the name of the PersistentVolume that the claim `name` is bound to.
