@@ -6,8 +6,9 @@ use crate::layout::Layout;
 use crate::network::links;
 use crate::record::Record;
 use anyhow::Context as _;
+use caravel_volumes::KernelMounter;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -52,6 +53,7 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let log_step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
     cgroups::kill_all(&layout.cgroup(), KILL_TIMEOUT)?;
     log_step("stopped the processes");
+    release_devices(layout)?;
     // Bind mounts in the lab's directory keep the Linux namespaces of the lab's hosts alive.
     // Removing the bind mounts releases each namespace, with all the mounts inside it.
     mounts::detach_below(layout.dir())?;
@@ -62,6 +64,17 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     log_step("removed the cgroups");
     for dir in ["hosts", "pids", "ns"] {
         remove_dir_if_present(&layout.dir().join(dir))?;
+    }
+    Ok(())
+}
+
+/// Detaches the loop devices that hold the pods' raw block volumes. They belong to no namespace.
+fn release_devices(layout: &Layout) -> anyhow::Result<()> {
+    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+    for host in entries(layout.dir().join("hosts")) {
+        for pod in entries(host.path().join("kubelet/pods")) {
+            caravel_volumes::release_devices(&pod.path(), &KernelMounter)?;
+        }
     }
     Ok(())
 }

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -82,7 +83,7 @@ fn open_in_dev(number: u64) -> Option<File> {
 pub fn release_devices(pod_dir: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let marker_path = pod_dir.join(MARKER);
     let marker = match File::open(&marker_path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(()),
         marker => marker.map_err(failed("open", &marker_path))?,
     };
     let directory = pod_dir.to_owned();

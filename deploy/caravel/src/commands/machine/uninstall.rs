@@ -205,6 +205,9 @@ async fn uninstall(
     remove_cni(&install_paths).await;
     // List the paths again: the daemon may have created more while the prompt was open.
     let paths: Vec<PathBuf> = to_remove.iter().flat_map(FilePattern::paths).collect();
+    for pod_dir in paths.iter().filter(|path| path.starts_with(KUBELET)) {
+        caravel_volumes::release_devices(pod_dir, &caravel_volumes::KernelMounter)?;
+    }
     unmount_below(&paths)?;
     remove_cgroups(&install_paths)?;
     // Remove the bridge, the routes and the nftables rules.
