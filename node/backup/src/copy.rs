@@ -247,7 +247,10 @@ impl<'a> ScratchDirectory<'a> {
         let volume = self.context.volume;
         self.discard().map_err(io("remove an interrupted copy"))?;
         check_space(self.context, bytes)?;
-        if volume.node_path.is_some() {
+        if let Some(node_path) = &volume.node_path {
+            let default_root = self.context.node.data_dir.join(DIRECTORY);
+            local_path::disk::check_mounted(&default_root, Path::new(node_path))
+                .map_err(io("check the disk of the nodePath"))?;
             // Create the volumes' root directory in the `nodePath`, with the marker file by which
             // the provisioner later sees that this disk is mounted.
             local_path::mark(&self.root).map_err(io("prepare the nodePath"))?;

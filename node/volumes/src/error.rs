@@ -60,6 +60,11 @@ pub enum Cause {
     /// A volume's path does not exist.
     #[error("path \"{0}\" does not exist")]
     NoPath(String),
+    /// A local-path volume is in the node's data directory, and also in a former one.
+    #[error(
+        "the volume exists twice, as {original} and as {copy}: rename or delete the one that is outdated"
+    )]
+    TwoCopies { original: PathBuf, copy: PathBuf },
     /// The NFS server cannot be reached.
     #[error("NFS server {server}: {source}")]
     Server {

@@ -64,12 +64,21 @@ kubectl delete pod/huge pvc/huge > /dev/null
 eventually 30 kubectl exec roomy -- sh -c 'echo again > /data/file'
 ok "use beyond the size and a full disk are reported; a volume on a full disk can be deleted"
 
+on node-1 'umount --lazy /run/disk'
+{ claim homeless disk 1Mi && user homeless 'nodeSelector: {kubernetes.io/hostname: node-1}'; } | create
+watch_shows 30 '"/run/disk":null' kubectl get node node-1 -o yaml
+gives '' on node-1 'ls -A /run/disk'
+kubectl delete pod/homeless pvc/homeless > /dev/null
+ok "no volume is created in a mount point while its disk is missing"
+
 moved=$(node_of small) volume=$(kubectl get pvc small -o 'jsonpath={.spec.volumeName}')
 lab reboot "$moved" --no-start
-on "$moved" 'mv /var/lib/caravel/node /var/lib/caravel/moved && echo "node-data-dir: /var/lib/caravel/moved" >> /etc/caravel/config.yaml'
+on "$moved" 'cp -a /var/lib/caravel/node /var/lib/caravel/moved && echo "node-data-dir: /var/lib/caravel/moved" >> /etc/caravel/config.yaml'
 lab start "$moved"
+watch_shows 90 'the volume exists twice' events_of small
+on "$moved" 'mv /var/lib/caravel/node /var/lib/caravel/former'
 eventually 90 kubectl exec small -- test -s /data/file
 kubectl delete pod/small pvc/small > /dev/null
 eventually 60 gives '' kubectl get pv "$volume" --ignore-not-found
 gives '' on "$moved" 'ls /var/lib/caravel/moved/volumes'
-ok "a volume that moved with the data directory is mounted and deleted there"
+ok "a volume that was copied with the data directory waits until its original is gone, and is then mounted and deleted there"

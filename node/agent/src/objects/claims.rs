@@ -12,7 +12,7 @@ use caravel_node_state::api::{Api, message};
 use caravel_node_state::pods::Pods;
 use caravel_pod::placement::NodeTerm;
 use caravel_pod::volumes::{restrict, used_with};
-use caravel_volumes::{Claimed, FetchedObjects, local_path};
+use caravel_volumes::{Claimed, FetchedObjects, VolumeError, local_path};
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume, Pod};
 
 use crate::config::NodeConfig;
@@ -109,7 +109,11 @@ fn with_volumes_needed_by(pod: &Pod, container: &str) -> Pod {
 
 /// Corrects the paths of local-path volumes after the node's data directory was moved. The
 /// PersistentVolume objects still have the old path. This function blocks.
-pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
+pub(crate) fn follow_data_dir(
+    claims: &mut BTreeMap<String, Claimed>,
+    data_dir: &Path,
+    pod_dir: &Path,
+) -> Result<(), VolumeError> {
     let root = data_dir.join(local_path::DIRECTORY);
     for volume in claims
         .values_mut()
@@ -118,10 +122,15 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
         let volume = Arc::make_mut(volume);
         if is_in_data_dir(volume)
             && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
+            && !Path::new(&local.path).starts_with(&root)
         {
-            correct_path(&mut local.path, &root);
+            let name = volume.metadata.name();
+            let located = local_path::moved::locate(&root, Path::new(&local.path), pod_dir, name);
+            let located = located.map_err(|cause| cause.of(name))?;
+            local.path = located.to_string_lossy().into_owned();
         }
     }
+    Ok(())
 }
 
 /// Whether this is a local-path volume that was created in the node's data directory. One with the
@@ -129,23 +138,6 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
 fn is_in_data_dir(volume: &PersistentVolume) -> bool {
     annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
         && annotation(&volume.metadata, NODE_PATH).is_none()
-}
-
-/// Changes `volume_path` to the volume's directory below `root`, if the volume was moved there.
-fn correct_path(volume_path: &mut String, root: &Path) {
-    let path = Path::new(volume_path.as_str());
-    if path.starts_with(root) {
-        return;
-    }
-    if let Some(moved) = local_path::moved::find(root, path) {
-        *volume_path = moved.to_string_lossy().into_owned();
-    } else if let Some(copy) = local_path::moved::stale_copy(root, path) {
-        tracing::warn!(
-            "pods write to {}, so its copy {} is stale: stop them and move it there before you delete the old data directory",
-            path.display(),
-            copy.display()
-        );
-    }
 }
 
 /// Fails if a volume is held back from pods because it is being moved or restored.

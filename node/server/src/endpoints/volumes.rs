@@ -112,7 +112,12 @@ fn actual_root(
     method: &Method,
     name: &str,
 ) -> io::Result<Root> {
-    if requested.is_default || method == Method::PUT {
+    if requested.is_default {
+        return Ok(requested);
+    }
+    if method == Method::PUT {
+        let node_path = requested.path.parent().unwrap_or(&requested.path);
+        local_path::disk::check_mounted(&default_root, node_path)?;
         return Ok(requested);
     }
     if !local_path::moved::detect_and_record_move(&default_root, &requested.path, name)? {

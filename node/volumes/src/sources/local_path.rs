@@ -12,6 +12,7 @@
 //! volumes/.going/pvc-5678   retired, and waiting to be purged
 //! ```
 
+pub mod disk;
 pub mod moved;
 
 use std::fs::{self, File, Permissions};

@@ -60,8 +60,8 @@ impl FreeSpace {
         }
     }
 
-    /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or
-    /// does not respond. `is_new` means that there is no earlier measurement.
+    /// Measures the disk of one directory. Returns `None` if the directory or its disk is missing,
+    /// read-only or does not respond. `is_new` means that there is no earlier measurement.
     async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
         let parent = match node_path {
             "" => self.data_dir.clone(),
@@ -79,15 +79,16 @@ impl FreeSpace {
         // If the directory of the volumes does not exist yet, measure its parent.
         let directory = root.clone();
         let machine = self.machine.clone();
+        let default_root = self.data_dir.join(local_path::DIRECTORY);
         let measured = detached(Operation::FreeSpace, &root, move || {
-            machine
-                .space(&directory)
-                .or_else(|_| machine.space(&parent))
+            if directory != default_root {
+                local_path::disk::check_mounted(&default_root, &parent).ok()?;
+            }
+            let space = machine.space(&directory);
+            space.or_else(|_| machine.space(&parent)).ok()
         });
         let finished_in_time = timeout(MEASURE_TIMEOUT, measured).await.ok()?;
-        let Some(Ok(space)) = finished_in_time else {
-            return None;
-        };
+        let space = finished_in_time.flatten()?;
         (!space.read_only).then_some(Disk {
             device: space.device,
             capacity: space.bytes.total,

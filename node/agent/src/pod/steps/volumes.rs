@@ -126,7 +126,8 @@ impl Volumes {
             let directory = paths.directory(&pod);
             let result = acquired.map_err(VolumesError::from).and_then(|()| {
                 // Correct the paths of local-path volumes if the node's data directory was moved.
-                claims::follow_data_dir(&mut objects.claims, paths.data_dir());
+                claims::follow_data_dir(&mut objects.claims, paths.data_dir(), &directory)
+                    .map_err(|error| VolumesError::SetUp(vec![error]))?;
                 caravel_volumes::setup(&directory, &subset, &objects, &facts, &*mounter)
                     .map_err(VolumesError::SetUp)
             });

@@ -2,8 +2,8 @@
 //! immutable, so the path still names the old location (ADR 54). A *root* is a directory that has
 //! one subdirectory for each volume.
 //!
-//! If a directory still exists at the PersistentVolume's path, that directory is used. This module
-//! never creates a volume's directory.
+//! If the volume is in both places, either may be outdated, so no new pod gets it. This module never
+//! creates or deletes a volume's directory.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{is_marked, volume_path};
+use crate::error::{Cause, io as failed};
 
 /// A file in the current root that lists the root's former paths, one per line.
 const MOVED_FROM: &str = ".moved-from";
@@ -22,14 +23,48 @@ pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
 }
 
 /// The copy in `root` of a volume that is still at `path`. A link or a bind mount is not a copy.
-pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
+fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
     let copy = volume_path(root, path.file_name()?.to_str()?).ok()?;
-    let inode = |path: &Path| {
-        fs::metadata(path)
-            .ok()
-            .map(|metadata| (metadata.dev(), metadata.ino()))
-    };
     (inode(&copy)? != inode(path)?).then_some(copy)
+}
+
+/// Returns the directory to mount for the PersistentVolume `name`, which was created at `path`.
+/// `root` is the current default root.
+///
+/// A pod that already has one of two copies mounted keeps it. If that is the original, the copy in
+/// `root` is outdated. It gets the suffix `.stale`, so that it never takes the original's place.
+///
+/// # Errors
+/// The volume exists twice, and the pod has neither mounted.
+pub fn locate(root: &Path, path: &Path, pod_dir: &Path, name: &str) -> Result<PathBuf, Cause> {
+    let Some(copy) = stale_copy(root, path) else {
+        return Ok(find(root, path).unwrap_or_else(|| path.to_owned()));
+    };
+    let mounts = pod_dir.join("volumes/kubernetes.io~local-volume");
+    let mounted = inode(&mounts.join(name));
+    let is_mounted = |directory: &Path| mounted.is_some() && mounted == inode(directory);
+    if is_mounted(&copy) {
+        return Ok(copy);
+    }
+    let original = path.to_owned();
+    if !is_mounted(path) {
+        return Err(Cause::TwoCopies { original, copy });
+    }
+    let stale = copy.with_added_extension("stale");
+    caravel_host::files::rename(&copy, &stale)
+        .and_then(|()| caravel_host::files::flush_directory(root))
+        .map_err(failed("rename the outdated copy", &copy))?;
+    tracing::warn!(
+        ?original,
+        ?stale,
+        "a pod still uses a volume's original directory, so its copy was renamed"
+    );
+    Ok(original)
+}
+
+fn inode(path: &Path) -> Option<(u64, u64)> {
+    let metadata = fs::metadata(path).ok()?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Whether the volume `name` has moved from the root `former` to `root`. It has if its directory is
@@ -104,6 +139,31 @@ mod tests {
                 detect_and_record_move(&new, &old, "pvc-deleted").unwrap(),
                 is_moved
             );
+        }
+    }
+
+    #[test]
+    fn a_volume_that_exists_twice_is_kept_only_by_a_pod_that_has_it_mounted() {
+        // The columns are the root whose directory the pod has mounted, and whether the copy is used
+        // once the original has been deleted.
+        for (mounted, is_copy_used) in [(None, true), (Some("new"), true), (Some("old"), false)] {
+            let top = tempfile::tempdir().unwrap();
+            let volume_in = |root: &str| top.path().join(root).join("pvc-1");
+            let mounts = top.path().join("volumes/kubernetes.io~local-volume");
+            for directory in [&volume_in("old"), &volume_in("new"), &mounts] {
+                fs::create_dir_all(directory).unwrap();
+            }
+            let expected = mounted.map(volume_in);
+            if let Some(directory) = &expected {
+                // Like a bind mount, the link has the inode of its source.
+                std::os::unix::fs::symlink(directory, mounts.join("pv")).unwrap();
+            }
+            let root = top.path().join("new");
+            let located = || locate(&root, &volume_in("old"), top.path(), "pv").ok();
+            assert_eq!(located(), expected);
+            fs::remove_dir(volume_in("old")).unwrap();
+            assert_eq!(located() == Some(volume_in("new")), is_copy_used);
+            assert_eq!(root.join("pvc-1.stale").exists(), !is_copy_used);
         }
     }
 

@@ -36,6 +36,7 @@ pub(super) const NODE: &[&str] = &[
     "tls/identity.part",
     "tls/servers.json",
     "tls/servers.new",
+    "volumes/.mount-points",
     "volumes/.moved-from",
     "wireguard/.caravel-*.part",
     "wireguard/key",
