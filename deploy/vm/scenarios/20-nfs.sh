@@ -96,15 +96,21 @@ kubectl create --validate=false -f - > /dev/null <<END
 ---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: once},
  spec: {storageClassName: nfs, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: beside},
+ spec: {storageClassName: nfs, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
 END
 user writer once 'securityContext: {fsGroup: 4000}'
-user neighbour once
-ready writer neighbour
+user peer once
+user neighbour beside
+ready writer peer neighbour
 has "$(options writer)" noatime,vers=4.2
 kubectl exec writer -- sh -c 'echo committed > /data/file'
 file=$(echo $share/pvc-*_default_once/file)
-is "$(stat -c %g "$file") $(kubectl exec neighbour -- cat /data/file)" '4000 committed'
-say 'a shared class gives a claim its own directory'
+is "$(stat -c %g "$file") $(kubectl exec peer -- cat /data/file)" '4000 committed'
+is "$(kubectl exec peer -- stat -c %d /data)" "$(kubectl exec writer -- stat -c %d /data)" 'the superblock'
+kubectl delete pod peer --timeout=180s > /dev/null
+say 'a shared class gives a claim its own directory, and its pods one client'
 
 kubectl annotate pod writer caravel.io/fencing=lease > /dev/null
 uid=$(kubectl get pod writer -o 'jsonpath={.metadata.uid}')
@@ -125,9 +131,9 @@ is $aborted yes 'the mount was aborted'
 until_ok 300 kubectl exec neighbour -- touch /data/other
 sync
 is "$(< "$file")" committed 'the write of the fenced pod'
-say "fencing discards a pod's dirty pages, and another pod's mount continues"
+say "fencing discards a pod's dirty pages, and another volume's mount continues"
 
-kubectl delete pod/{writer,neighbour} pvc/once storageclass/nfs --ignore-not-found --timeout=180s > /dev/null
+kubectl delete pod/{writer,neighbour} pvc/{once,beside} storageclass/nfs --ignore-not-found --timeout=180s > /dev/null
 until_ok 180 test ! -e "${file%/*}"
 until_ok 60 awk '/caravel.io~shared-fs/ { exit 1 }' /proc/mounts
 systemctl stop nfs-server

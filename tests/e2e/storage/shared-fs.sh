@@ -34,6 +34,8 @@ clients() { # NODE
 watch_shows 60 'glusterfs could not mount: ' events_of wrong
 kubectl delete pvc wrong > /dev/null
 kubectl wait --for=jsonpath='{.status.phase}'=Bound --timeout=60s pvc/once pvc/many > /dev/null
+mounts earlier once node-1 | create
+ready earlier
 {
   mounts first once node-1 'securityContext: {runAsUser: 999, fsGroup: 4000}'
   mounts a many node-1 'securityContext: {fsGroup: 4000}'
@@ -41,6 +43,9 @@ kubectl wait --for=jsonpath='{.status.phase}'=Bound --timeout=60s pvc/once pvc/m
   pod inline 'csi: {driver: shared-fs.caravel.io}' 'nodeName: node-2'
 } | create
 ready first a b
+# Both pods use one client, which outlives the pod that started it.
+gives "$(inside earlier 'stat -c %d /data')" inside first 'stat -c %d /data'
+kubectl delete pod earlier --timeout=60s > /dev/null
 mounts second once node-2 | create
 inside first 'echo committed > /data/file'
 inside a 'echo both > /data/file'
@@ -53,7 +58,7 @@ watch_shows 30 'a shared volume needs a PersistentVolumeClaim' events_of inline
 kubectl patch pvc once --patch '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}' > /dev/null
 watch_gives 30 2Gi kubectl get pvc once -o 'jsonpath={.status.capacity.storage}'
 shows 'only a server may use this path' api /api/v1/nodes/node-1/proxy/shares -X DELETE
-ok "each claim has a directory; ReadWriteMany is on two nodes, and ReadWriteOnce on one"
+ok "each claim has a directory; ReadWriteMany is on two nodes, and ReadWriteOnce on one, with one client"
 
 hung=$(on node-1 "cat $(home_of a)/client.pid")
 kill -STOP "$hung"

@@ -1,8 +1,9 @@
 //! Mounts *shared volumes*, which are directories on NFS, CephFS or GlusterFS. They look like CSI
 //! volumes of the driver `shared-fs.caravel.io`, but the node mounts them without calling a driver.
 //!
-//! Each pod mounts a volume through its own file system *client*: a FUSE process or a kernel NFS
-//! mount. A `target` is the path of that mount.
+//! A pod mounts a volume through a file system *client*: a FUSE process or a kernel NFS mount. A
+//! `target` is the path of that mount. A volume is *exclusive* if only one node may use it at a
+//! time. Its pods all use one client, since they expect to share files as on a local disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, VolumeUse, attachment, fs_group, request};
+use super::{Csi, VolumeUse, VolumeUses, attachment, fs_group, request};
 
 /// Limits on mounts, since each mount can have a client process whose memory is charged to no pod.
 const MAX_PER_POD: usize = 16;
@@ -30,10 +31,11 @@ impl Csi {
     pub async fn has_broken_share(&self, uid: &str) -> bool {
         let mut uses = self.uses_of(uid);
         uses.retain(|_, volume_use| volume_use.driver == DRIVER);
-        let checks = uses.keys().map(|target| async move {
+        let checks = uses.iter().map(|(target, volume_use)| async move {
             let _guard = self.locks.lock(&target.to_string_lossy()).await;
             // Abort a client whose mount the server has invalidated. Its pending writes are lost.
-            if let Err(error) = run_with_timeout(self, target, shared::abort_if_stale).await {
+            let checked = run_with_timeout(self, target, volume_use, shared::abort_if_stale);
+            if let Err(error) = checked.await {
                 tracing::warn!(%error, target = %target.display(), "a stale mount may remain");
             }
             !is_usable(self, target)
@@ -50,8 +52,7 @@ pub(super) fn is_usable(csi: &Csi, target: &Path) -> bool {
 }
 
 /// Mounts the volume for the pod, unless it is already usable, and returns the mount's path. The
-/// mount is recorded on disk as a `VolumeUse`. A volume is *exclusive* if only one node may use it
-/// at a time.
+/// mount is recorded on disk as a `VolumeUse`.
 pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let claimed = volume.claimed.as_ref();
     // Require a PersistentVolume. With an inline volume, a pod's author could choose any server and
@@ -59,7 +60,10 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let spec = claimed.and_then(|claimed| claimed.volume.as_ref()?.spec.as_ref());
     let spec = spec.ok_or(CsiError::InlineShare)?;
     let mut share = Share::of_volume(spec)?;
-    if volume.read_only || is_read_only(spec) {
+    // A pod that only reads an exclusive volume must be able to share its client with a writer. The
+    // mounts of that pod's containers are read-only.
+    let has_writers = is_exclusive(spec) && volume.source.read_only != Some(true);
+    if (volume.read_only && !has_writers) || is_read_only(spec) {
         share.options.push("ro".to_owned());
     }
     let uid = pod.metadata.uid();
@@ -88,10 +92,20 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     }
     let secret = request::secrets(csi, volume.source.node_stage_secret_ref.as_ref()).await?;
     let cgroup_parent = csi.settings.cgroup_parent.clone();
+    let (uses, own_use) = (csi.uses.clone(), volume_use.clone());
     let mount = move |target: &Path, mounter: &dyn Mounter| {
-        shared::mount(&share, &secret, target, &cgroup_parent, mounter)
+        // List the neighbours only now, because one may have mounted while this pod waited.
+        let neighbours = neighbours_of(&uses.lock(), target, &own_use);
+        shared::mount(
+            &share,
+            &secret,
+            target,
+            &neighbours,
+            &cgroup_parent,
+            mounter,
+        )
     };
-    run_with_timeout(csi, &target, mount).await?;
+    run_with_timeout(csi, &target, &volume_use, mount).await?;
     // A server may always refuse `fsGroup`, as NFS does with `root_squash`. The pod then starts
     // without it, so fail only if a retry could help.
     let needs_fs_group = is_exclusive(spec) && !volume.read_only;
@@ -107,8 +121,29 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     Ok(target)
 }
 
-pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> {
-    run_with_timeout(csi, target, shared::unmount).await
+pub(super) async fn tear_down(
+    csi: &Csi,
+    target: &Path,
+    volume_use: &VolumeUse,
+) -> Result<(), CsiError> {
+    run_with_timeout(csi, target, volume_use, shared::unmount).await
+}
+
+/// Returns the targets of the other pods whose client this use must share. Only an exclusive volume
+/// is `attached`.
+fn neighbours_of(uses: &VolumeUses, target: &Path, volume_use: &VolumeUse) -> Vec<PathBuf> {
+    let is_neighbour = |(path, other): &(&PathBuf, &VolumeUse)| {
+        // Static volumes on different file systems can have the same handle, so the names of the
+        // PersistentVolumes, which are those of the targets' parents, must match too.
+        let [own_name, name] =
+            [target, path.as_path()].map(|path| path.parent().and_then(Path::file_name));
+        volume_use.attached
+            && other.is_same_volume(volume_use)
+            && name == own_name
+            && *path != target
+    };
+    let neighbours = uses.values().flatten().filter(is_neighbour);
+    neighbours.map(|(path, _)| path.clone()).collect()
 }
 
 /// Waits until the *predecessors* of `pod`, the pods that it replaces on this node, have unmounted
@@ -172,16 +207,25 @@ fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
     Ok(())
 }
 
-/// Runs `work` on its own thread. Until `work` returns, other calls for `target` fail, even if this
-/// call has timed out.
+/// Runs `work` on its own thread. Calls for the same client take turns. After a timeout, they fail
+/// until `work` has returned.
 async fn run_with_timeout(
     csi: &Csi,
     target: &Path,
+    volume_use: &VolumeUse,
     work: impl FnOnce(&Path, &dyn Mounter) -> Result<(), Cause> + Send + 'static,
 ) -> Result<(), CsiError> {
+    let client = if volume_use.attached {
+        volume_use.unique_name()
+    } else {
+        target.to_string_lossy().into_owned()
+    };
+    let _guard = csi.locks.lock(&format!("client {client}")).await;
     let mounter = csi.mounter.clone();
     let path = target.to_owned();
-    let running = detached(Operation::Share, target, move || work(&path, &*mounter));
+    let running = detached(Operation::Share, Path::new(&client), move || {
+        work(&path, &*mounter)
+    });
     let result = tokio::time::timeout(TIMEOUT, running).await.ok().flatten();
     Ok(result.unwrap_or(Err(Cause::Blocked))?)
 }

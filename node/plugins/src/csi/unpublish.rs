@@ -107,7 +107,7 @@ async fn tear_down_volume(
         .await?;
     }
     if volume_use.driver == SHARED_FS_DRIVER {
-        shared::tear_down(csi, target).await?;
+        shared::tear_down(csi, target, &volume_use).await?;
     } else {
         remove(target.to_owned()).await?;
         // Fail if files remain, because the pod's directory is deleted next with all its contents.

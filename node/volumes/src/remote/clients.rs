@@ -27,11 +27,16 @@ pub trait Clients {
         home: &Path,
         cgroup_parent: &str,
     ) -> Result<File, Cause>;
+    /// Makes the empty directory `home` another home of the live client at `other`.
+    fn join(&self, home: &Path, other: &Path) -> io::Result<()>;
+    /// Whether the client has other homes, and was not aborted.
+    fn has_other_users(&self, home: &Path) -> bool;
     /// Returns false once the client has exited or was aborted. It never waits for the file server.
     fn is_live(&self, home: &Path) -> bool;
-    /// Stops the client. Success means that it has flushed all its writes.
+    /// Leaves the client, and stops it unless it has other users. If it is stopped, success means
+    /// that it has flushed all its writes.
     fn disconnect(&self, home: &Path) -> io::Result<()>;
-    /// Discards the client's pending writes, and makes later writes fail. It never waits for the
-    /// file server.
+    /// Discards the client's pending writes, and makes later writes fail, for all its users. It
+    /// never waits for the file server.
     fn abort(&self, home: &Path) -> io::Result<()>;
 }

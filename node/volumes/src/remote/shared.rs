@@ -1,10 +1,11 @@
 //! Mounts a pod's volumes on NFS, CephFS and GlusterFS (ADR 91).
 //!
 //! One remote file system, the *share*, holds a directory for each volume. A pod mounts each volume
-//! through its own *client*: a FUSE process or a kernel NFS mount. *Aborting* a client discards
-//! that pod's pending writes, so that none arrives after another node has taken over the volume.
+//! through a *client*: a FUSE process or a kernel NFS mount. *Aborting* a client discards its
+//! pending writes, so that none arrives after another node has taken over the volume. The pods of a
+//! volume for one node all use the same client (`users.rs`). Otherwise each pod has its own.
 //!
-//! Each client has a local directory, its *home*:
+//! A pod reaches its client through a local directory, the *home*:
 //!
 //! ```text
 //! <pod directory>/volumes/caravel.io~shared-fs/<volume>/   the home
@@ -23,6 +24,7 @@ mod nfs;
 mod reset;
 #[cfg(test)]
 mod tests;
+mod users;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -117,8 +119,9 @@ pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause>
 /// not respond. The steps are:
 ///
 /// 1. [`abort_if_stale`] aborts a client whose mount the file server has invalidated.
-/// 2. `connect` reuses a live client, or starts a new one that mounts the share at `share/`.
-/// 3. The volume's directory in the share is bind-mounted at `target`.
+/// 2. `join` takes a live client from `neighbours`, the targets of other pods with this volume.
+/// 3. `connect` reuses a live client, or starts a new one that mounts the share at `share/`.
+/// 4. The volume's directory in the share is bind-mounted at `target`.
 ///
 /// # Errors
 /// The file system cannot be mounted, or lacks the volume's directory.
@@ -126,10 +129,12 @@ pub fn mount(
     share: &Share,
     secret: &Secret,
     target: &Path,
+    neighbours: &[PathBuf],
     cgroup_parent: &str,
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     abort_if_stale(target, mounter)?;
+    join(home(target), neighbours, mounter)?;
     let root = connect(share, secret, home(target), cgroup_parent, mounter)?;
     let directory = open_directory(&root, share, OFlags::PATH)?;
     // A bind mount with a deleted source cannot be bind-mounted into a container, so replace it.
@@ -147,8 +152,8 @@ pub fn mount(
         .map_err(failed("bind", target))
 }
 
-/// Unmounts the volume, and blocks until the client has flushed its writes. Only then may another
-/// node mount the volume.
+/// Unmounts the volume. For the client's last user, this blocks until the client has flushed its
+/// writes. Only then may another node mount the volume.
 ///
 /// # Errors
 /// The client may still write, so the caller must try again.
@@ -157,7 +162,7 @@ pub fn unmount(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
 }
 
 /// Aborts the clients of a pod whose processes were sent SIGKILL. This works even if the node's
-/// daemon and the file server are down.
+/// daemon and the file server are down. Other pods that use one of these clients lose it too.
 ///
 /// # Errors
 /// One of the clients could not be aborted, and may still write. The other clients were aborted.
@@ -180,15 +185,42 @@ fn connect(
     mounter: &dyn Mounter,
 ) -> Result<File, Cause> {
     if !mounter.clients().is_live(home) {
-        // Clean up after a dead client, if there was one.
-        abort_client(home, mounter)?;
-        // Other users of the machine must not reach the other volumes on the share.
-        let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
-        created.map_err(failed("create", home))?;
+        reset_home(home, mounter)?;
     }
     mounter
         .clients()
         .connect(share, secret, home, cgroup_parent)
+}
+
+/// Makes `own_home` a user of a neighbour's live and writable client, unless it has a live client.
+fn join(own_home: &Path, neighbours: &[PathBuf], mounter: &dyn Mounter) -> Result<(), Cause> {
+    let clients = mounter.clients();
+    let can_join = |other: &&Path| {
+        let mount = mounter.entry(&other.join(SHARE_MOUNT_POINT));
+        clients.is_live(other) && !mount.is_some_and(|mount| mount.has("ro"))
+    };
+    let mut other_homes = neighbours.iter().map(PathBuf::as_path).map(home);
+    let Some(other) = other_homes.find(can_join) else {
+        return Ok(());
+    };
+    if clients.is_live(own_home) {
+        return Ok(());
+    }
+    reset_home(own_home, mounter)?;
+    let joined = clients.join(own_home, other);
+    if joined.is_err() {
+        // A home without a mount must not count as a user, or the last real user would not flush.
+        abort_client(own_home, mounter)?;
+    }
+    joined.map_err(failed("share the mount in", other))
+}
+
+/// Cleans up after a dead client, if there was one, and creates an empty home.
+fn reset_home(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    abort_client(home, mounter)?;
+    // Other users of the machine must not reach the other volumes on the share.
+    let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
+    created.map_err(failed("create", home))
 }
 
 /// Opens the volume's directory in the share's `root`. A symlink is refused.
@@ -201,12 +233,13 @@ fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, 
     })
 }
 
-/// Aborts the client, so that its writes are not flushed, and removes its home.
+/// Removes the home. Unless the client has other users, it is aborted first, so that its writes are
+/// not flushed.
 fn abort_client(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
-    mounter
-        .clients()
-        .abort(home)
-        .map_err(failed("abort", home))?;
+    let clients = mounter.clients();
+    if !clients.has_other_users(home) {
+        clients.abort(home).map_err(failed("abort", home))?;
+    }
     stop_client(home, mounter)
 }
 

@@ -96,14 +96,31 @@ impl Clients for FakeMounter {
         File::open(&shares.backing).map_err(failed("open", &shares.backing))
     }
 
+    fn join(&self, home: &Path, other: &Path) -> io::Result<()> {
+        let mut shares = self.shares();
+        let client = shares.homes.get(other).cloned();
+        let client = client.ok_or(io::ErrorKind::NotFound)?;
+        shares.homes.insert(home.to_owned(), client);
+        Ok(())
+    }
+
+    fn has_other_users(&self, home: &Path) -> bool {
+        let mut shares = self.shares();
+        let is_live = shares.live(home).is_some();
+        let client = shares.homes.get(home);
+        let users = shares.homes.values().filter(|other| Some(*other) == client);
+        is_live && users.count() > 1
+    }
+
     fn is_live(&self, home: &Path) -> bool {
         self.shares().live(home).is_some()
     }
 
     fn disconnect(&self, home: &Path) -> io::Result<()> {
+        let has_other_users = self.has_other_users(home);
         let mut shares = self.shares();
         let is_reachable = shares.is_reachable;
-        match shares.live(home) {
+        match shares.live(home).filter(|_| !has_other_users) {
             Some(_) if !is_reachable => return Err(io::ErrorKind::TimedOut.into()),
             Some(state) => *state = ShareState::Unmounted,
             None => {}

@@ -12,7 +12,7 @@ use std::path::Path;
 use caravel_api::csi::digest;
 use caravel_runtime::cgroup::Hierarchy;
 
-const LINK: &str = "client.cgroup";
+pub(super) const LINK: &str = "client.cgroup";
 
 /// Returns the parent of all clients' cgroups.
 pub fn cgroup(cgroup_parent: &str) -> String {
@@ -25,7 +25,8 @@ pub(super) fn confine(pid: u32, home: &Path, cgroup_parent: &str) -> io::Result<
     // With an adjustment of 0, the OOM killer kills pods that exceed their memory requests before a
     // client of ordinary size. If a client leaks memory, it is killed before the daemon.
     let score_reset = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
-    let name = digest(&[&home.to_string_lossy()]);
+    // Another pod may still have to remove the cgroup of this home's previous client.
+    let name = digest(&[&home.to_string_lossy(), &pid.to_string()]);
     let group = format!("{}/{name}", cgroup(cgroup_parent));
     std::os::unix::fs::symlink(&group, home.join(LINK))?;
     let hierarchy = Hierarchy::detect();

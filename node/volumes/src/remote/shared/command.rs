@@ -88,6 +88,9 @@ pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand,
         "--conf=/dev/null",
         "--keyring=/dev/null",
         "--log-file=/dev/null",
+        // To shrink the kernel's cache, the client remounts its first mount point. That path is deleted
+        // with the pod that started the client, and the other pods must not lose the client then.
+        "--client-die-on-failed-dentry-invalidate=false",
         "--admin-socket",
         "",
     ];

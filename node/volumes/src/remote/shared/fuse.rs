@@ -18,8 +18,8 @@ use crate::mounts::mounter::{KernelMounter, Mounter as _};
 use crate::remote::probe::{self, ProbeReport};
 use crate::wait::poll_until;
 
-const PID_FILE: &str = "client.pid";
-const LOG_FILE: &str = "client.log";
+pub(super) const PID_FILE: &str = "client.pid";
+pub(super) const LOG_FILE: &str = "client.log";
 const MAX_LOG_BYTES: u64 = 1 << 20;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);

@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::net::ToSocketAddrs;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,15 +15,12 @@ use caravel_pod::shared_fs::{Engine, Share};
 use nix::mount::{MsFlags, mount};
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 
-use super::{Clients, SHARE_MOUNT_POINT, Secret, cgroup, command, detach, fuse, nfs};
+use super::{Clients, SHARE_MOUNT_POINT, Secret, cgroup, command, detach, fuse, nfs, users};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mount_options;
 use crate::mounts::mounter::{KernelMounter, Mounter as _};
 use crate::remote::probe;
 
-/// A marker file in the home. It exists from the completion of a mount until an abort or an
-/// unmount.
-const LIVE_MARKER: &str = "live";
 const GLUSTERD_PORT: u16 = 24007;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -48,7 +46,7 @@ impl Clients for KernelMounter {
                 )?,
             }
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
-            File::create(home.join(LIVE_MARKER)).map_err(failed("write in", home))?;
+            users::mark_live(home).map_err(failed("write in", home))?;
         }
         // Read the mount in a child process first, because opening it in this process could block
         // forever.
@@ -56,15 +54,33 @@ impl Clients for KernelMounter {
         open_mount(&root).map_err(failed("open", &root))
     }
 
+    fn join(&self, home: &Path, other: &Path) -> io::Result<()> {
+        let source = other.join(SHARE_MOUNT_POINT);
+        probe::read(&source, &[], probe::TIMEOUT, self)?;
+        let opened = open_mount(&source)?;
+        users::add(home, other)?;
+        let root = home.join(SHARE_MOUNT_POINT);
+        fs::create_dir(&root)?;
+        self.bind(opened.as_fd(), &root)
+    }
+
+    fn has_other_users(&self, home: &Path) -> bool {
+        users::count(home) > 1
+    }
+
     fn is_live(&self, home: &Path) -> bool {
         let root = home.join(SHARE_MOUNT_POINT);
-        home.join(LIVE_MARKER).exists()
+        users::count(home) > 0
             && self.is_mounted(&root).unwrap_or(false)
             && (fuse::is_running(home) || matches!(nfs::server(&root), Ok(Some(_))))
     }
 
     fn disconnect(&self, home: &Path) -> io::Result<()> {
-        let _ = fs::remove_file(home.join(LIVE_MARKER));
+        if self.has_other_users(home) {
+            detach(&home.join(SHARE_MOUNT_POINT), self)?;
+            return users::remove(home);
+        }
+        users::mark_dead(home);
         nfs::flush(&home.join(SHARE_MOUNT_POINT))?;
         detach(&home.join(SHARE_MOUNT_POINT), self)?;
         fuse::wait_for_exit(home)?;
@@ -76,7 +92,7 @@ impl Clients for KernelMounter {
     /// Stops the client, and discards its pending writes.
     fn abort(&self, home: &Path) -> io::Result<()> {
         let aborted = fuse::abort(home).and_then(|()| nfs::abort(&home.join(SHARE_MOUNT_POINT)));
-        let _ = fs::remove_file(home.join(LIVE_MARKER));
+        users::mark_dead(home);
         aborted
     }
 }

@@ -29,7 +29,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     let mounter = Arc::new(FakeMounter::with_shares(backing.path().into()));
     let data = backing.path().join("pvc-1");
     let target = target(node.path(), "pv");
-    let mount_volume = || mount(&share(), &Secret::new(), &target, "", &*mounter);
+    let mount_volume = || mount(&share(), &Secret::new(), &target, &[], "", &*mounter);
     // Creates or deletes the volume's directory on the shared file system.
     let change_directory = |change| {
         directory::poll(
@@ -84,6 +84,32 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     assert!(data.exists() && !home(&target).exists());
     change_directory(Change::Delete).unwrap();
     assert!(!data.exists());
+}
+
+#[test]
+fn neighbours_use_one_client_which_the_last_of_them_flushes() {
+    let [backing, node] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    fs::create_dir(backing.path().join("pvc-1")).unwrap();
+    let mounter = FakeMounter::with_shares(backing.path().into());
+    let targets = ["a", "b"].map(|pod| target(&node.path().join(pod), "pv"));
+    let mount_both = || {
+        let [first, second] = targets.each_ref().map(|target| {
+            mount(&share(), &Secret::new(), target, &targets, "", &mounter).unwrap();
+            mounter.share_at(target).unwrap().0
+        });
+        assert_eq!(first, second);
+        first
+    };
+    let aborted = mount_both();
+    abort(&node.path().join("b"), &mounter).unwrap();
+    assert!(!is_usable(&targets[0], &mounter));
+    let client = mount_both();
+    assert_ne!(client, aborted);
+
+    unmount(&targets[0], &mounter).unwrap();
+    assert!(is_usable(&targets[1], &mounter));
+    unmount(&targets[1], &mounter).unwrap();
+    assert_eq!(mounter.share_state(client), ShareState::Unmounted);
 }
 
 #[test]
