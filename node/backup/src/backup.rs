@@ -138,12 +138,12 @@ impl Run<'_> {
         result
     }
 
-    /// Returns a complete backup of the volume. A backup with the survey's fingerprint is reused.
+    /// Returns a complete backup of the volume. The newest backup is reused if it has the survey's
+    /// fingerprint.
     fn save_and_check(&mut self, survey: Survey, files: FilesToRead) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.last_check = None;
-        // The last argument lists the snapshots to ignore, here none.
-        let existing = snapshot::with_fingerprint(&self.snapshots, survey.fingerprint(), &[]);
+        let existing = snapshot::current(&self.snapshots, survey.fingerprint());
         // The volume has not changed since that backup, so only the check is needed.
         if let (Some(backup), FilesToRead::Changed) = (existing, files) {
             let read_data = self.settings.read_data.take();
@@ -206,7 +206,15 @@ impl Run<'_> {
             FilesToRead::All => None,
         };
         let max_pause = self.settings.max_pause;
-        let captured = capture::save(self.context, self.restic, survey, parent, max_pause)?;
+        let sequence = snapshot::next_sequence(&self.snapshots);
+        let captured = capture::save(
+            self.context,
+            self.restic,
+            survey,
+            parent,
+            sequence,
+            max_pause,
+        )?;
         self.has_saved = true;
         if let Some(warning) = captured.warning {
             self.warn(warning);
@@ -262,8 +270,7 @@ impl Run<'_> {
         // Step 2: select the snapshots that the retention policy no longer keeps.
         let volume = &self.context.volume.name;
         let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
-        // Always keep the restorable backup. If a clock was set back, that backup may look old
-        // enough to expire.
+        // Always keep the restorable backup, whatever the order of the snapshots is.
         if restorable.is_some() {
             expired.retain(|snapshot| snapshot.backup() != restorable);
         }

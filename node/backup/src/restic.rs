@@ -235,13 +235,7 @@ impl<'a> Restic<'a> {
 
     /// Lists the snapshots, newest first.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>, JobError> {
-        let snapshots: Option<Vec<Snapshot>> = self
-            .query(&["snapshots", "--json", "--no-lock"], |line| {
-                serde_json::from_slice(line).ok()
-            })?;
-        let mut snapshots = snapshots.unwrap_or_default();
-        snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time));
-        Ok(snapshots)
+        self.query(&["snapshots", "--json", "--no-lock"], snapshot::parse)
     }
 
     /// As [`Self::snapshots`], but first checks that a directory repository is reachable. A job

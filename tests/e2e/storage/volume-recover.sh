@@ -52,7 +52,16 @@ for name in shop/data shop/uploads blog/db blog/again; do
   expected[$name]=$(files "$name")
   backups[$name]=$(back_up "$name")
 done
-shows 'verified backup' volume verify -n shop data
+# This backup of other files is dated a year ahead, as by a node with a wrong clock. The next one must supersede it.
+mkdir -p "$work/ahead/data"
+(
+  cd "$work/ahead" || exit
+  RESTIC_PASSWORD=$(printf shop/data | openssl dgst -sha256 -hmac word -r | cut -d' ' -f1) \
+    restic --repo "$repository/shop/data" --no-cache backup --quiet --time "$(date -d '+1 year' '+%F %T')" \
+    --host "$(of_claim shop/data '{.spec.volumeName}')" --tag consistent,pause-ms=0,bytes=0,fingerprint=0 data
+)
+backups[shop/data]=$(back_up shop/data)
+shows "verified backup ${backups[shop/data]}" volume verify -n shop data
 kubectl -n blog delete pvc again
 manifest blog/again 16Mi | create
 provision blog/again

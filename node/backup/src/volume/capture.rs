@@ -104,12 +104,13 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
 
 /// Saves one snapshot, and tags it as a backup. Until then a snapshot is a *draft*, and the drafts
 /// of earlier passes may be left behind. restic skips the files that are unchanged since the
-/// snapshot `parent`. Without a parent, it reads every file.
+/// snapshot `parent`. Without a parent, it reads every file. The backup gets the number `sequence`.
 pub(crate) fn save(
     context: &Context<'_>,
     restic: &Restic<'_>,
     survey: Survey,
     parent: Option<&Snapshot>,
+    sequence: i64,
     max_pause: Duration,
 ) -> Result<Captured, JobError> {
     check_holes(context, &survey.state.scan)?;
@@ -126,7 +127,7 @@ pub(crate) fn save(
         Some(draft) => draft,
         None => passes.start_with_live_pass(survey.state, parent, &mut warnings)?,
     };
-    passes.tag_as_backup(&draft)?;
+    passes.tag_as_backup(&draft, sequence)?;
     let warning = warnings.join("; ");
     Ok(Captured {
         fingerprint: draft.scan.fingerprint,
@@ -367,7 +368,7 @@ impl Passes<'_> {
     /// Since version 0.17, that command needs an exclusive lock, which it cannot get while anything
     /// reads the repository. The fallback saves the view as another snapshot, with the tags. That
     /// run reads no file contents, because the draft is its parent.
-    fn tag_as_backup(&self, draft: &ConsistentDraft) -> Result<(), JobError> {
+    fn tag_as_backup(&self, draft: &ConsistentDraft, sequence: i64) -> Result<(), JobError> {
         self.context.control.set_progress("recording the backup");
         let Scan {
             bytes, fingerprint, ..
@@ -377,6 +378,7 @@ impl Passes<'_> {
             self.total_pause.get().as_millis(),
             *bytes,
             fingerprint,
+            sequence,
         );
         let restic_tag = || {
             self.restic

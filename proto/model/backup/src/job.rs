@@ -198,7 +198,12 @@ pub struct Backup {
     /// The name of the PersistentVolume that was backed up. If the claim was recreated since then,
     /// its current volume has another name.
     pub volume: String,
+    /// The time on the clock of the node that made the backup. That clock may have been wrong, so
+    /// backups are compared by [`Self::position`].
     pub time: Timestamp,
+    /// A number above the position of every snapshot that the repository had before this backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
     pub bytes: u64,
     /// How long the volume's pods were frozen for the backup.
     pub pause_ms: u64,
@@ -209,6 +214,19 @@ pub struct Backup {
     pub class: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub access_modes: Vec<String>,
+}
+
+impl Backup {
+    /// The backup's place in its repository. A later backup has a higher position.
+    pub fn position(&self) -> i64 {
+        position(self.time, self.sequence)
+    }
+}
+
+/// A hybrid logical clock: a snapshot's time in microseconds, or its sequence number if that is
+/// higher. Snapshots with and without a sequence number are thus on one scale.
+pub fn position(time: Timestamp, sequence: Option<i64>) -> i64 {
+    time.as_microsecond().max(sequence.unwrap_or(i64::MIN))
 }
 
 /// The directory that a restore or an import has filled, verified and flushed to disk.

@@ -47,6 +47,9 @@ pub struct LastBackup {
     pub id: String,
     /// The value of the annotation [`crate::LAST_BACKUP`] when this record was written.
     pub time: Timestamp,
+    /// See [`crate::job::Backup::position`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<i64>,
     /// The StorageClass's repository at the time of the backup.
     pub repository: String,
     /// See [`password_digest`].

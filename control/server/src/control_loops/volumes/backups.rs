@@ -27,6 +27,8 @@ use super::{repository, rotation};
 /// The maximum bytes of a backup's ID and its volume's name together. A node supplies both, and
 /// they are stored in annotations, so they must be limited.
 const MAX_NAME_BYTES: usize = 64;
+/// A backup that is dated further in the future was made by a node with a wrong clock.
+const MAX_SKEW_SECONDS: i64 = 60;
 
 /// A node's answer to a backup job.
 struct BackupResult {
@@ -139,6 +141,7 @@ pub(super) async fn back_up(
     let warnings = warning_lines.join("\n");
     let message = format!("{summary}; pods were paused for {pause_ms} ms\n{warnings}");
     let last = LastBackup {
+        position: Some(backup.position()),
         id: backup.id,
         time: started,
         repository: class.policy.repository,
@@ -204,6 +207,7 @@ pub(super) async fn verify(
     );
     let last_backup_time = time_as_last_backup(volume, &backup, is_newest, was_compared, started);
     let last = last_backup_time.map(|time| LastBackup {
+        position: Some(backup.position()),
         id: backup.id,
         time,
         repository: class.policy.repository,
@@ -244,10 +248,11 @@ fn time_as_last_backup(
     // The backup in the status was lost, or release 0.5.0 recorded none, so this one takes its
     // place. If its files equal the volume's, it holds everything that was written until now.
     if was_compared {
-        Some(started)
-    } else {
-        Some(time::seconds(verified.time).min(started))
+        return Some(started);
     }
+    // A time in the future does not say how old the backup is.
+    let is_plausible = verified.time <= time::after(started, MAX_SKEW_SECONDS);
+    is_plausible.then(|| time::seconds(verified.time).min(started))
 }
 
 /// Annotates the volume with the time of its last backup. Returns the updated status, which the
@@ -316,23 +321,23 @@ pub(super) async fn list(
         Outcome::Listed(backups) if fits_in_record(&backups) => backups,
         _ => return Err(StepError::Protocol),
     };
+    // The last backup is lost if a complete listing has neither that backup nor a newer backup of
+    // this volume.
+    let lost_backup = Status::of(volume).last.filter(|last| {
+        let is_complete = backups.len() < MAX_LISTED;
+        last.repository == class.policy.repository
+            && is_complete
+            && !backups
+                .iter()
+                .any(|backup| is_same_or_newer(backup, last, &record.volume))
+    });
     for backup in &mut backups {
         // Drop these fields to keep the annotation small.
+        backup.sequence = None;
         backup.capacity = None;
         backup.class = None;
         backup.access_modes.clear();
     }
-    // The last backup is lost if a complete listing has neither that backup nor a newer backup of
-    // this volume.
-    let lost_backup = Status::of(volume).last.filter(|last| {
-        let is_same_or_newer = |backup: &Backup| {
-            backup.id == last.id || (backup.volume == record.volume && backup.time >= last.time)
-        };
-        let is_complete = backups.len() < MAX_LISTED;
-        last.repository == class.policy.repository
-            && is_complete
-            && !backups.iter().any(is_same_or_newer)
-    });
     record
         .write("", |volume, operation| {
             operation.phase = Phase::Succeeded;
@@ -356,6 +361,11 @@ pub(super) async fn list(
         .await
 }
 
+fn is_same_or_newer(backup: &Backup, last: &LastBackup, volume: &str) -> bool {
+    let position = last.position.unwrap_or(last.time.as_microsecond());
+    backup.id == last.id || (backup.volume == volume && backup.position() > position)
+}
+
 fn fits_in_record(backups: &[Backup]) -> bool {
     backups.len() <= MAX_LISTED
         && backups
@@ -365,7 +375,35 @@ fn fits_in_record(backups: &[Backup]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn dated(second: i64, sequence: Option<i64>) -> Backup {
+        let time = Timestamp::from_second(second).unwrap();
+        let backup = json!({"id": "1", "volume": "v", "time": time, "sequence": sequence, "bytes": 0, "pauseMs": 0});
+        serde_json::from_value(backup).unwrap()
+    }
+
+    #[test]
+    fn only_a_backup_that_was_made_later_replaces_the_last_one() {
+        // The last backup was made at second 100, after one that is dated second 9000.
+        let last = json!({"id": "2", "time": "1970-01-01T00:01:40Z", "position": 9_000_000_001_i64, "repository": "/a", "passwordDigest": ""});
+        let last: LastBackup = serde_json::from_value(last).unwrap();
+        assert!(!is_same_or_newer(&dated(9000, None), &last, "v"));
+        assert!(is_same_or_newer(&dated(1, Some(9_000_000_002)), &last, "v"));
+    }
+
+    #[test]
+    fn a_verified_backup_from_the_future_does_not_count_as_made_now() {
+        let volume = json!({"metadata": {"name": "v"}});
+        let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+        let now = Timestamp::from_second(100).unwrap();
+        for (second, expected) in [(50, Some(50)), (110, Some(100)), (9000, None)] {
+            let recorded = time_as_last_backup(&volume, &dated(second, None), true, false, now);
+            assert_eq!(recorded.map(|time| time.as_second()), expected, "{second}");
+        }
+    }
 
     #[test]
     fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
@@ -380,6 +418,7 @@ mod tests {
                 id: "1".repeat(id_length),
                 volume: "v".repeat(volume_length),
                 time: time::now(),
+                sequence: None,
                 bytes: 0,
                 pause_ms: 0,
                 capacity: None,

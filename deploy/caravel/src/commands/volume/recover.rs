@@ -9,7 +9,7 @@ mod cluster;
 mod password;
 mod source;
 
-use super::table::aligned;
+use super::table::{age, aligned};
 use crate::cli::RecoverArgs;
 use anyhow::{Result, ensure};
 use caravel_api::{ObjectName, time};
@@ -91,7 +91,7 @@ fn list(claims: &[StoredClaim]) -> Result<String> {
     for StoredClaim { name, backups } in claims {
         match backups {
             Ok(backups) => {
-                if let Err(error) = choice::backup(backups, None) {
+                if let Err(error) = choice::backup(backups, None, time::now()) {
                     warn(name, &describe(&error));
                 }
             }
@@ -117,7 +117,7 @@ fn row(name: &ObjectName, backup: &Backup) -> [String; 8] {
         // Cut the class to the longest valid name.
         format!("{:.253}", backup.class.as_deref().unwrap_or("<default>")),
         mib(backup.bytes),
-        time::since(backup.time, time::now()),
+        age(backup),
         backup.id.clone(),
         backup.volume.clone(),
     ];

@@ -59,7 +59,7 @@ pub(super) fn backups(backups: &[Backup]) -> String {
         [
             backup.id.clone(),
             time::rfc3339(backup.time),
-            time::since(backup.time, time::now()),
+            age(backup),
             mib(backup.bytes),
             format!("{} ms", backup.pause_ms),
             backup.volume.clone(),
@@ -69,6 +69,15 @@ pub(super) fn backups(backups: &[Backup]) -> String {
         ["ID", "TIME", "AGE", "SIZE", "PAUSED", "VOLUME"],
         backups.iter().map(row).collect(),
     )
+}
+
+/// The age of a backup that is dated in the future is unknown.
+pub(super) fn age(backup: &Backup) -> String {
+    let now = time::now();
+    if time::seconds(backup.time) > time::after(now, 1) {
+        return "<unknown>".to_owned();
+    }
+    time::since(backup.time, now)
 }
 
 pub(super) fn aligned<const N: usize>(header: [&str; N], mut rows: Vec<[String; N]>) -> String {

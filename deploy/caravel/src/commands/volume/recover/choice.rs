@@ -4,7 +4,7 @@
 use crate::commands::volume::claim::node_of;
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::storage::{Disks, FREE_SPACE, annotation, local_path_parameters, volume_bytes};
-use caravel_api::{ObjectMetaExt as _, ObjectName, Quantity};
+use caravel_api::{ObjectMetaExt as _, ObjectName, Quantity, time};
 use caravel_backup::job::Backup;
 use caravel_backup::mib;
 use caravel_backup::operation::{OPERATION, Operation, Request};
@@ -12,6 +12,7 @@ use caravel_controllers::storage::indexes::claim_name;
 use caravel_controllers::storage::local_path::{allowed, directory, takes_pods};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::jiff::Timestamp;
 use std::collections::BTreeSet;
 
 /// An annotation on a claim. It is set to [`STARTED`] before the claim has a volume, and to
@@ -19,6 +20,8 @@ use std::collections::BTreeSet;
 pub(super) const RECOVERY_ANNOTATION: &str = "caravel.io/recovery";
 pub(super) const STARTED: &str = "started";
 pub(super) const FINISHED: &str = "finished";
+/// A backup that is dated further in the future was made by a node with a wrong clock.
+const MAX_SKEW_SECONDS: i64 = 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
@@ -63,8 +66,13 @@ pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
 
 /// Returns the backup with this ID, or else the newest. Without an ID, it fails if the claim was
 /// re-created and now has less than half the data of an earlier volume. The newest backup may then
-/// be of an empty replacement, so the user must choose.
-pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a Backup> {
+/// be of an empty replacement, so the user must choose. The same holds if only a time after `now`
+/// makes a backup the newest.
+pub(super) fn backup<'a>(
+    backups: &'a [Backup],
+    id: Option<&str>,
+    now: Timestamp,
+) -> Result<&'a Backup> {
     if let Some(id) = id {
         // restic's full ID begins with the short one.
         let found = backups.iter().find(|backup| id.starts_with(&backup.id));
@@ -73,6 +81,18 @@ pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a 
     let newest = backups
         .first()
         .context("this claim has no complete backup")?;
+    if let Some(next) = backups.get(1)
+        && newest.sequence.is_none()
+        && newest.time > time::after(now, MAX_SKEW_SECONDS)
+    {
+        bail!(
+            "backup {} is dated {}, which is in the future, so it may be older than backup {} of {}. Choose one with --backup ID",
+            newest.id,
+            time::rfc3339(newest.time),
+            next.id,
+            time::rfc3339(next.time)
+        );
+    }
     let mut volumes = newest_of_each_volume(backups).into_iter();
     if let Some(earlier) = volumes.find(|earlier| earlier.bytes > newest.bytes.saturating_mul(2)) {
         bail!(
@@ -233,8 +253,30 @@ mod tests {
             let numbered = volumes.iter().enumerate();
             let backups =
                 Vec::from_iter(numbered.map(|(id, (volume, bytes))| stored(id, volume, *bytes)));
-            let chosen = backup(&backups, id).ok().map(|backup| backup.id.as_str());
+            let now = stored(0, "", 0).time;
+            let chosen = backup(&backups, id, now)
+                .ok()
+                .map(|backup| backup.id.as_str());
             assert_eq!(chosen, expected, "{volumes:?} {id:?}");
+        }
+    }
+
+    #[test]
+    fn a_time_in_the_future_does_not_choose_a_backup() {
+        let now = stored(0, "v", 0).time;
+        for (seconds_ahead, sequence, id, is_chosen) in [
+            (30, None, None, true),
+            (86_400, None, None, false),
+            (86_400, None, Some("0"), true),
+            (86_400, Some(1), None, true),
+        ] {
+            let first = Backup {
+                time: time::after(now, seconds_ahead),
+                sequence,
+                ..stored(0, "v", 0)
+            };
+            let backups = [first, stored(1, "v", 0)];
+            assert_eq!(backup(&backups, id, now).is_ok(), is_chosen, "{backups:?}");
         }
     }
 

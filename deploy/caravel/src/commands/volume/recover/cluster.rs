@@ -105,7 +105,7 @@ impl<'a> Cluster<'a> {
                 }
             }
         }
-        let backup = choice::backup(backups, self.args.backup.as_deref())?;
+        let backup = choice::backup(backups, self.args.backup.as_deref(), time::now())?;
         let class = self.class(existing.as_ref(), backup).await?;
         let node = self.node(name, &class, backup).await?;
         Box::pin(self.configure(name, &class)).await?;
@@ -130,10 +130,10 @@ impl<'a> Cluster<'a> {
             "{OCCUPIED}"
         );
         let node = self.args.to.as_ref().unwrap_or(&bound.node);
-        let age = time::since(backup.time, time::now());
+        let date = time::rfc3339(backup.time);
         report(
             name,
-            &format!("restoring {} from {age} ago", mib(backup.bytes)),
+            &format!("restoring {} from {date}", mib(backup.bytes)),
         );
         let request = Request::Restore {
             backup: backup.id.clone(),

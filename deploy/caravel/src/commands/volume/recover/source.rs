@@ -13,7 +13,7 @@ use caravel_backup::job::{Backup, S3_VARIABLES};
 use caravel_backup::{Policy, REPOSITORY, SECRET};
 use caravel_controllers::storage::binding::annotate;
 use caravel_diagnostics::plain::plain;
-use caravel_node_backup::snapshot::Snapshot;
+use caravel_node_backup::snapshot::{self, Snapshot};
 use caravel_server::backups::s3::{Lookup, Remote, S3Config};
 use caravel_server::claim_repository;
 use futures::StreamExt as _;
@@ -222,16 +222,13 @@ fn parse_policy(args: &RecoverArgs) -> Result<Policy> {
 }
 
 /// Returns the backups, newest first, from the first line of restic's output that is a JSON list of
-/// snapshots. The line `null` counts as an empty list.
+/// snapshots.
 fn parse_backups(stdout: &[u8]) -> Result<Vec<Backup>> {
     let mut lines = stdout.split(|byte| *byte == b'\n');
     let snapshots = lines
-        .find_map(|line| serde_json::from_slice::<Option<Vec<Snapshot>>>(line).ok())
-        .context("restic's output is not that of version 0.14 or later")?
-        .unwrap_or_default();
-    let mut backups = Vec::from_iter(snapshots.iter().filter_map(Snapshot::backup));
-    backups.sort_by_key(|backup| std::cmp::Reverse(backup.time));
-    Ok(backups)
+        .find_map(snapshot::parse)
+        .context("restic's output is not that of version 0.14 or later")?;
+    Ok(snapshots.iter().filter_map(Snapshot::backup).collect())
 }
 
 fn subdirectories(directory: &Path) -> std::io::Result<Vec<String>> {
