@@ -38,6 +38,10 @@ pub enum JobError {
         "the repository has keys or backups, but its config file was not found: restore that file, or move the repository away to start a new one"
     )]
     NoConfig,
+    #[error(
+        "the repository was not created, because its folder could not be listed: check the permission to list it and the region, or install restic 0.17 or later"
+    )]
+    ListingFailed,
     #[error("the repository is damaged: {0}")]
     Damaged(String),
     #[error("the repository lacks data of the backup, although every file was saved again")]

@@ -3,6 +3,7 @@
 //! In restic's terms, a snapshot refers to *blobs*, which are stored in files called *packs*. The
 //! *index* says which pack has which blob.
 
+pub mod bucket;
 pub mod damage;
 pub mod directory;
 pub mod listing;

@@ -2,30 +2,21 @@
 //! repository's folders directly, because restic cannot do so if the repository's config is
 //! missing.
 
-use std::time::Duration;
+use caravel_backup::job::Repository;
 
-use caravel_backup::job::{Repository, S3_VARIABLES};
-use caravel_http::{Roots, Tls};
-use reqwest::Url;
-use rusty_s3::Method;
-
-use crate::context::{Control, POLL};
+use crate::context::Control;
+use crate::restic::bucket::Bucket;
 
 const FOLDERS: [&str; 2] = ["keys", "snapshots"];
 /// The length of the name of a key or snapshot file, which is its SHA-256 in hex. restic ignores
 /// files with other names.
 const NAME_LENGTH: usize = 64;
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a signed URL is valid. This equals the clock skew that S3 allows.
-const VALID_SECONDS: u64 = 900;
-const MAX_XML: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listing {
     Empty,
     Occupied,
-    /// The listing failed. restic may still reach the store, because it discovers a bucket's
-    /// region, and this module does not.
+    /// The listing failed.
     Unknown,
     /// The response did not come from an S3 store, but perhaps from a proxy in front of it. restic
     /// would mistake a proxy's 404 for a missing config.
@@ -49,93 +40,30 @@ pub(crate) fn classify(list_folder: impl Fn(&str) -> Result<Vec<String>, Listing
 
 /// Classifies a repository in S3. `base` is its base URL without the prefix `s3:`.
 pub(crate) fn in_bucket(repository: &Repository, base: &str, control: &Control) -> Listing {
-    classify(|folder| {
-        let url = signed_url(repository, base, folder);
-        let body = url.and_then(|url| request_listing(repository, url, control));
-        object_names(&body.ok_or(Listing::Unknown)?)
-    })
-}
-
-fn request_listing(repository: &Repository, url: Url, control: &Control) -> Option<String> {
-    let mut tls = Tls::default();
-    if let Some(pem) = &repository.ca {
-        tls.roots = Roots::Only(pem.clone().into_bytes());
-    }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .ok()?;
-    let xml = runtime.block_on(async {
-        let mut response = std::pin::pin!(get(url, &tls));
-        // Wait for the response in short periods, so that a cancellation is noticed.
-        loop {
-            if control.check_cancelled().is_err() {
-                return None;
-            }
-            if let Ok(xml) = tokio::time::timeout(POLL, &mut response).await {
-                return xml;
-            }
+    let Some(bucket) = Bucket::new(repository, base, control) else {
+        return Listing::Unknown;
+    };
+    let list = || {
+        classify(|folder| {
+            let prefix = format!("{}/{folder}/", bucket.folder);
+            let query = [
+                ("list-type", "2"),
+                ("max-keys", "100"),
+                ("prefix", prefix.as_str()),
+            ];
+            object_names(&bucket.get(&query).ok_or(Listing::Unknown)?)
+        })
+    };
+    // A request that is signed for the wrong region fails, so a failed listing is repeated once.
+    match list() {
+        Listing::Unknown | Listing::NotS3 if bucket.has_reported_region() => list(),
+        Listing::Unknown => {
+            // The response to GetBucketLocation names the region.
+            bucket.get(&[("location", "")]);
+            list()
         }
-    });
-    // Dropping the runtime would wait for a hung name resolution.
-    runtime.shutdown_background();
-    xml
-}
-
-/// Returns the signed URL of the ListObjectsV2 request for `folder`. `base` is
-/// `https://HOST/BUCKET/PREFIX`. The repository is below it, at `repository.claim`, which is
-/// `NAMESPACE/CLAIM`.
-fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> {
-    let mut url = Url::parse(&format!("{base}/{}/{folder}", repository.claim)).ok()?;
-    // restic percent-decodes the path, and this function does not. So give up on a path with `%`,
-    // for which the two would list different prefixes.
-    if url.path().contains('%') || !matches!(url.scheme(), "http" | "https") {
-        return None;
+        listing => listing,
     }
-    let path = url.path().to_owned();
-    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
-    let bucket = segments.next()?;
-    url.set_path(&format!("/{bucket}/"));
-    let prefix = format!("{}/", Vec::from_iter(segments).join("/"));
-    let [id, secret, token, region] =
-        S3_VARIABLES.map(|name| repository.variables.get(name).map(String::as_str));
-    // The signature requires the parameters in alphabetical order.
-    let query = [
-        ("list-type", "2"),
-        ("max-keys", "100"),
-        ("prefix", prefix.as_str()),
-    ];
-    Some(rusty_s3::signing::sign(
-        &caravel_host::clock::trusted().try_into().ok()?,
-        Method::Get,
-        url,
-        id?,
-        secret?,
-        token,
-        region.unwrap_or("us-east-1"),
-        VALID_SECONDS,
-        query.iter().copied(),
-        std::iter::empty(),
-    ))
-}
-
-/// Returns the body of the response, whatever its status is.
-async fn get(url: Url, tls: &Tls) -> Option<String> {
-    let client = caravel_http::client(tls)
-        .ok()?
-        .redirect(reqwest::redirect::Policy::none())
-        .timeout(TIMEOUT)
-        .build()
-        .ok()?;
-    let mut response = client.get(url).send().await.ok()?;
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.ok()? {
-        body.extend_from_slice(&chunk);
-        if body.len() > MAX_XML {
-            return None;
-        }
-    }
-    String::from_utf8(body).ok()
 }
 
 /// Returns the last path segment of each key in a listing. A missing bucket counts as empty.
@@ -162,6 +90,8 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Write as _};
     use std::net::TcpListener;
 
+    use caravel_backup::job::S3_VARIABLES;
+
     use super::*;
 
     fn repository() -> Repository {
@@ -175,6 +105,48 @@ mod tests {
                 .map(|name| (name.to_owned(), "x".to_owned()))
                 .collect(),
             ca: None,
+        }
+    }
+
+    /// Classifies a repository in a store that sends these responses in turn. Also returns the
+    /// request lines.
+    fn classify_with(responses: Vec<String>) -> (Listing, Vec<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let base = format!("http://{}/bucket//a b", listener.local_addr().unwrap());
+        let (sender, requests) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            for body in responses {
+                let (mut stream, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+                sender.send(head[0].clone()).unwrap();
+                let length = body.len();
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        });
+        let listing = in_bucket(&repository(), &base, &Control::default());
+        (listing, requests.try_iter().collect())
+    }
+
+    #[test]
+    fn a_bucket_is_listed_in_the_region_that_the_store_names() {
+        let wrong_region = "<Error><Code>Malformed</Code><Region>eu-west-1</Region></Error>";
+        let denied = "<Error><Code>AccessDenied</Code></Error>";
+        let location = "<LocationConstraint>eu-west-1</LocationConstraint>";
+        let empty = "<ListBucketResult/>";
+        for responses in [
+            vec![wrong_region, empty, empty],
+            vec![denied, location, empty, empty],
+        ] {
+            let (listing, requests) =
+                classify_with(responses.into_iter().map(str::to_owned).collect());
+            assert_eq!(listing, Listing::Empty, "{requests:?}");
+            assert!(requests[0].contains("us-east-1"), "{requests:?}");
+            assert!(
+                requests.last().unwrap().contains("eu-west-1"),
+                "{requests:?}"
+            );
         }
     }
 
@@ -199,36 +171,32 @@ mod tests {
             (vec![error("NoSuchBucket"); 2], Listing::Empty),
             (vec![key], Listing::Occupied),
             (vec![empty_listing.clone(), snapshot], Listing::Occupied),
-            (vec![error("AccessDenied")], Listing::Unknown),
+            // After a failure come a request for the region, and a second attempt.
+            (vec![error("AccessDenied"); 3], Listing::Unknown),
             (
-                vec![empty_listing.clone(), error("SlowDown")],
+                vec![
+                    empty_listing.clone(),
+                    error("SlowDown"),
+                    error("SlowDown"),
+                    error("SlowDown"),
+                ],
                 Listing::Unknown,
             ),
             (vec!["404 page not found".to_owned()], Listing::NotS3),
             (vec!["<html>404</html>".to_owned()], Listing::NotS3),
         ] {
-            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-            // The doubled slash must not reach the prefix, which the store's thread checks.
-            let base = format!("http://{}/bucket//a", listener.local_addr().unwrap());
-            let store = std::thread::spawn(move || {
-                for (body, folder) in responses.iter().zip(FOLDERS) {
-                    let (mut stream, _) = listener.accept().unwrap();
-                    let lines = BufReader::new(&stream).lines().map(Result::unwrap);
-                    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-                    assert!(head[0].starts_with("GET /bucket/?"), "{head:?}");
-                    let prefix = format!("prefix=a%2Fshop%2Fdata%2F{folder}%2F");
-                    assert!(head[0].contains(&prefix), "{head:?}");
-                    let length = body.len();
-                    let response =
-                        format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
-                    stream.write_all(response.as_bytes()).unwrap();
-                }
-            });
-            assert_eq!(
-                in_bucket(&repository(), &base, &Control::default()),
-                expected
-            );
-            store.join().unwrap();
+            let count = responses.len();
+            let (listing, requests) = classify_with(responses);
+            assert_eq!((listing, requests.len()), (expected, count), "{requests:?}");
+            let listings = requests
+                .iter()
+                .take_while(|request| request.contains("list-type"));
+            for (request, folder) in listings.zip(FOLDERS) {
+                assert!(request.starts_with("GET /bucket/?"), "{request}");
+                // The prefix has no doubled slash, and its space is encoded once.
+                let prefix = format!("prefix=a%20b%2Fshop%2Fdata%2F{folder}%2F");
+                assert!(request.contains(&prefix), "{request}");
+            }
         }
     }
 }

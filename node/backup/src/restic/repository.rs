@@ -23,7 +23,8 @@ const NO_CONFIG_MESSAGES: [&str; 3] = [
 /// `listing` is the result of listing the repository's keys and snapshots without restic:
 ///
 /// - `Empty` and `Occupied` say whether there are any.
-/// - `Unknown` means that the listing failed, so restic's own error decides.
+/// - `Unknown` means that the listing failed. Only restic 0.17 or later may then create the
+///   repository, because its `init` lists the keys itself, and fails unless there are none.
 /// - `NotS3` means that something other than an S3 store responded, such as a proxy. restic would
 ///   mistake a proxy's 404 for a missing config.
 pub(crate) fn open_or_create(
@@ -34,7 +35,11 @@ pub(crate) fn open_or_create(
     if listing != Listing::Empty {
         match snapshots() {
             // The config is missing, so the repository may have to be created.
-            Err(error) if listing != Listing::NotS3 && lacks_config(&error) => {}
+            Err(error) if listing != Listing::NotS3 && lacks_config(&error) => {
+                if listing == Listing::Unknown && !has_no_repository_code(&error) {
+                    return Err(JobError::ListingFailed);
+                }
+            }
             result => return result,
         }
     }
@@ -48,11 +53,16 @@ pub(crate) fn open_or_create(
     }
 }
 
+/// Whether restic has exited with [`EXIT_NO_REPOSITORY`], which also shows its version.
+fn has_no_repository_code(error: &JobError) -> bool {
+    matches!(error, JobError::Program { status, .. } if status.code() == Some(EXIT_NO_REPOSITORY))
+}
+
 fn lacks_config(error: &JobError) -> bool {
-    let JobError::Program { status, output, .. } = error else {
+    let JobError::Program { output, .. } = error else {
         return false;
     };
-    status.code() == Some(EXIT_NO_REPOSITORY)
+    has_no_repository_code(error)
         || NO_CONFIG_MESSAGES
             .iter()
             .any(|cause| output.contains(cause))
@@ -92,7 +102,7 @@ mod tests {
         ] {
             for (listing, is_created) in [
                 (Listing::Empty, true),
-                (Listing::Unknown, is_missing),
+                (Listing::Unknown, code == EXIT_NO_REPOSITORY),
                 (Listing::Occupied, false),
                 (Listing::NotS3, false),
             ] {
@@ -104,6 +114,8 @@ mod tests {
                 let result = open_or_create(listing, || Err(failure(code, cause)), init);
                 assert_eq!(created.get(), is_created, "{listing:?}, {cause}");
                 assert_eq!(result.is_ok(), is_created, "{listing:?}, {cause}");
+                let is_damage = listing == Listing::Occupied && is_missing;
+                assert_eq!(result.is_err_and(|error| error.is_damage()), is_damage);
             }
         }
     }
