@@ -37,7 +37,7 @@ checksums() { find "$repository" -type f -exec sha256sum {} + | sort; }
 
 mkdir "$repository"
 kubectl -n kube-system create secret generic backups --from-literal password=word
-eventually 30 kubectl annotate storageclass local-path caravel.io/backup-{"repository=$repository",secret=backups}
+eventually 30 kubectl annotate storageclass local-path caravel.io/backup-{"repository=$repository",secret=backups,interval=6h,keep=30}
 kubectl create namespace shop
 kubectl create namespace blog
 { manifests && manifest blog/again 16Mi; } | create
@@ -91,6 +91,7 @@ for command in "${commands[@]}"; do
   recover "${arguments[@]}"
 done
 for name in shop/data shop/uploads blog/db; do gives "${expected[$name]}" files "$name"; done
+gives '6h 30' kubectl get storageclass local-path -o 'jsonpath={.metadata.annotations.caravel\.io/backup-interval} {.metadata.annotations.caravel\.io/backup-keep}'
 differs "$(node shop/data)" node shop/uploads
 is "$(find "$LAB"/hosts/node-*/lib/node/volumes -maxdepth 1 -name 'pvc-*' | wc -l)" 3 'no empty directory is left'
 manifests | kubectl apply --validate=false -f -

@@ -7,8 +7,8 @@
 
 use std::cmp::Reverse;
 
-use caravel_backup::Retention;
 use caravel_backup::job::{Backup, Volume, position};
+use caravel_backup::{RECORDED_SETTINGS, Retention};
 use jiff::Timestamp;
 use serde::Deserialize;
 
@@ -62,6 +62,9 @@ pub(crate) fn tags(
     if !volume.access_modes.is_empty() {
         tags += &format!(",access={}", volume.access_modes.join("+"));
     }
+    for (name, value) in &volume.settings {
+        tags += &format!(",{name}={value}");
+    }
     tags += &format!(",sequence={sequence}");
     tags
 }
@@ -90,6 +93,10 @@ impl Snapshot {
             return None;
         }
         let access_modes = self.tag("access=").unwrap_or_default();
+        let settings = RECORDED_SETTINGS.into_iter().filter_map(|name| {
+            let value = self.tag(&format!("{name}="))?;
+            Some((name.to_owned(), format!("{value:.64}")))
+        });
         Some(Backup {
             id: self.short_id.clone(),
             volume: format!("{:.40}", self.hostname),
@@ -100,6 +107,7 @@ impl Snapshot {
             capacity: self.tag("capacity=").and_then(|bytes| bytes.parse().ok()),
             class: self.tag("class=").map(str::to_owned),
             access_modes: Vec::from_iter(access_modes.split_terminator('+').map(str::to_owned)),
+            settings: settings.collect(),
         })
     }
 }
@@ -224,6 +232,19 @@ mod tests {
         assert_eq!(current(&misordered, "1"), None);
         let ordered = repository(&[(2099, true), (2027, true)]);
         assert_eq!(current(&ordered, "1").unwrap().id, "1");
+    }
+
+    #[test]
+    fn a_backup_records_the_settings_of_its_class() {
+        let stored =
+            include_bytes!("../../../../tests/upgrade/volume-backups/snapshots-with-settings.json");
+        let snapshots = parse(stored).unwrap();
+        let volume = Volume {
+            settings: snapshots[0].backup().unwrap().settings,
+            ..Volume::default()
+        };
+        assert_eq!(volume.settings["caravel.io/backup-keep"], "30");
+        assert_eq!(snapshots[0].tags.join(","), tags(&volume, 0, 0, "ab", 1));
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub struct Volume {
     pub class: Option<String>,
     #[serde(default)]
     pub access_modes: Vec<String>,
+    /// For a backup, the class's [`crate::Policy::recorded_settings`].
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -214,6 +217,9 @@ pub struct Backup {
     pub class: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub access_modes: Vec<String>,
+    /// The class's [`crate::Policy::recorded_settings`] at the time of the backup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }
 
 impl Backup {

@@ -11,7 +11,7 @@ use caravel_api::storage::annotation;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-pub use policy::{Policy, PolicyError, REPOSITORY, SECRET, SETTINGS};
+pub use policy::{Policy, PolicyError, RECORDED_SETTINGS, REPOSITORY, SECRET, SETTINGS};
 pub use retention::Retention;
 
 /// On a PersistentVolume: everything that was written before this time is in a backup.

@@ -2,10 +2,12 @@
 //! immutable.
 
 use caravel_api::duration::parse_setting;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use caravel_api::storage::{LOCAL_PATH, annotation, is_node_path};
+use jiff::SignedDuration;
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::retention::Retention;
@@ -27,6 +29,8 @@ pub const SETTINGS: [&str; 7] = [
     MAX_PAUSE,
     READ_PERIOD,
 ];
+/// The annotations that each backup records, so that a recovery can set them again.
+pub const RECORDED_SETTINGS: [&str; 5] = [INTERVAL, KEEP, KEEP_DAILY, MAX_PAUSE, READ_PERIOD];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
@@ -97,6 +101,22 @@ impl Policy {
                 .ok_or(PolicyError(READ_PERIOD, "a duration such as 7d, or 0"))?,
         }))
     }
+
+    /// The values of [`RECORDED_SETTINGS`] that give this policy. None of them has a comma.
+    pub fn recorded_settings(&self) -> BTreeMap<String, String> {
+        let text = |duration: Duration| {
+            let signed = SignedDuration::try_from(duration).unwrap_or(SignedDuration::MAX);
+            format!("{signed:#}").replace(' ', "")
+        };
+        let settings = [
+            (INTERVAL, text(self.interval)),
+            (KEEP, self.retention.last.to_string()),
+            (KEEP_DAILY, self.retention.daily.to_string()),
+            (MAX_PAUSE, text(self.max_pause)),
+            (READ_PERIOD, text(self.read_period)),
+        ];
+        BTreeMap::from(settings.map(|(name, value)| (name.to_owned(), value)))
+    }
 }
 
 fn is_bucket(location: &str) -> bool {
@@ -109,6 +129,28 @@ fn is_bucket(location: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_recorded_settings_give_the_same_policy() {
+        let class = serde_json::json!({"provisioner": LOCAL_PATH, "metadata": {"annotations": {REPOSITORY: "/b", SECRET: "s",
+            INTERVAL: "1 hour, 30 minutes", KEEP: "30", KEEP_DAILY: "9", MAX_PAUSE: "1500ms", READ_PERIOD: "0"}}});
+        let mut class: StorageClass = serde_json::from_value(class).unwrap();
+        let policy = Policy::of(&class).unwrap().unwrap();
+        let settings = policy.recorded_settings();
+        assert_eq!(settings[INTERVAL], "1h30m");
+        assert!(
+            RECORDED_SETTINGS
+                .iter()
+                .all(|name| settings.contains_key(*name))
+        );
+        class
+            .metadata
+            .annotations
+            .as_mut()
+            .unwrap()
+            .extend(settings);
+        assert_eq!(Policy::of(&class), Ok(Some(policy)));
+    }
 
     #[test]
     fn the_error_names_the_invalid_annotation() {

@@ -115,7 +115,9 @@ pub(super) async fn back_up(
         // After damage, the last backup cannot be trusted, so the node reads every file again.
         saves_all_files: status.damage.is_some(),
     };
-    let outcome = Jobs::new(record, volume).run(node, work).await?;
+    let mut jobs = Jobs::new(record, volume);
+    jobs.volume.settings = class.policy.recorded_settings();
+    let outcome = jobs.run(node, work).await?;
     let BackupResult {
         backup,
         is_new,
@@ -337,6 +339,7 @@ pub(super) async fn list(
         backup.capacity = None;
         backup.class = None;
         backup.access_modes.clear();
+        backup.settings.clear();
     }
     record
         .write("", |volume, operation| {
@@ -424,6 +427,7 @@ mod tests {
                 capacity: None,
                 class: None,
                 access_modes: Vec::new(),
+                settings: Default::default(),
             };
             let backups = vec![backup; count];
             assert_eq!(

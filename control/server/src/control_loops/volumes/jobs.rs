@@ -5,6 +5,7 @@
 //! Progress is copied to the [`Record`], the annotation on the PersistentVolume that shows the
 //! state of the whole backup, restore or move.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt as _;
@@ -60,6 +61,7 @@ impl<'a> Jobs<'a> {
                 .as_ref()
                 .and_then(|spec| spec.access_modes.clone())
                 .unwrap_or_default(),
+            settings: BTreeMap::new(),
         };
         Self { record, volume }
     }

@@ -7,6 +7,7 @@
 mod choice;
 mod cluster;
 mod password;
+mod settings;
 mod source;
 
 use super::table::{age, aligned};
@@ -39,9 +40,15 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<String> {
     );
     let cluster = Box::pin(Cluster::connect(args, &source)).await?;
     let (mut restored, mut earlier, mut failed) = (0, 0, 0);
-    for StoredClaim { name, backups } in source.read(claims).await {
+    let stored = source.read(claims).await;
+    let newest = Vec::from_iter(
+        stored
+            .iter()
+            .filter_map(|claim| claim.backups.as_ref().ok()?.first().cloned()),
+    );
+    for StoredClaim { name, backups } in stored {
         let result = match backups {
-            Ok(backups) => Box::pin(cluster.recover(&name, &backups)).await,
+            Ok(backups) => Box::pin(cluster.recover(&name, &backups, &newest)).await,
             Err(error) => Err(error),
         };
         match result {

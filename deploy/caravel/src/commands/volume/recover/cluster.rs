@@ -8,6 +8,7 @@
 //! An annotation on the claim records the progress: `STARTED` or `FINISHED`.
 
 use super::choice::{self, FINISHED, RECOVERY_ANNOTATION, STARTED, State};
+use super::settings;
 use super::source::BackupRepository;
 use crate::cli::RecoverArgs;
 use crate::commands::quorum::member;
@@ -35,6 +36,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 const OCCUPIED: &str = "the claim already has a volume, which was left alone. To replace its data, run `caravel volume restore`";
 
@@ -74,14 +76,19 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
-    /// Recovers one claim from its `backups`:
+    /// Recovers one claim from its `backups`. `newest` has the newest backup of each selected claim.
     ///
     /// 1. Check that the claim is missing or empty, or that an earlier run began to restore it.
     /// 2. Choose the backup, the StorageClass and the node.
     /// 3. Give the class access to the repository (`configure`).
     /// 4. Create or annotate the claim as `STARTED`, and wait for its empty volume.
     /// 5. Restore the backup into that volume, and annotate the claim as `FINISHED`.
-    pub async fn recover(&self, name: &ObjectName, backups: &[Backup]) -> Result<Recovered> {
+    pub async fn recover(
+        &self,
+        name: &ObjectName,
+        backups: &[Backup],
+        newest: &[Backup],
+    ) -> Result<Recovered> {
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
         let existing = with_timeout(claims.get_opt(&name.name)).await?;
         match self.state(existing.as_ref()).await? {
@@ -108,7 +115,9 @@ impl<'a> Cluster<'a> {
         let backup = choice::backup(backups, self.args.backup.as_deref(), time::now())?;
         let class = self.class(existing.as_ref(), backup).await?;
         let node = self.node(name, &class, backup).await?;
-        Box::pin(self.configure(name, &class)).await?;
+        let (lost_class, defaults) = (backup.class.as_deref(), &self.source.policy);
+        let recorded = settings::missing(&class, lost_class, newest, defaults, time::now());
+        Box::pin(self.configure(name, &class, recorded)).await?;
         let claim = match existing {
             // The resourceVersion makes the patch fail if the claim has been bound in the meantime.
             Some(claim) => {
@@ -227,8 +236,14 @@ impl<'a> Cluster<'a> {
 
     /// Points the StorageClass at the repository, because a restore reads from the class's
     /// repository. Two annotations of the class name the repository, and the Secret in
-    /// `kube-system` that has its credentials. Whichever of the three is missing is created.
-    async fn configure(&self, claim: &ObjectName, class: &StorageClass) -> Result<()> {
+    /// `kube-system` that has its credentials. Whichever of the three is missing is created. A class
+    /// that had no repository also gets the annotations `recorded`.
+    async fn configure(
+        &self,
+        claim: &ObjectName,
+        class: &StorageClass,
+        mut recorded: BTreeMap<String, String>,
+    ) -> Result<()> {
         let name = class.metadata.name();
         let repository = self.source.policy.repository.as_str();
         let named_repository = annotation(&class.metadata, REPOSITORY);
@@ -257,7 +272,16 @@ impl<'a> Cluster<'a> {
             "the Secret kube-system/{secret_name} has another password: name a new Secret in the annotation {SECRET} of StorageClass {name}"
         );
         if named_repository.is_none() || named_secret.is_none() {
-            let annotations = json!({REPOSITORY: repository, SECRET: secret_name});
+            // The settings of a class that already backs up are in use, even if they are defaults.
+            if named_repository.is_some() {
+                recorded.clear();
+            }
+            let mut annotations = json!({REPOSITORY: repository, SECRET: secret_name});
+            let mut message = format!("StorageClass {name} now backs up to {repository}");
+            for (setting, value) in recorded {
+                message += &format!(", {setting}={}", plain(&value));
+                annotations[setting] = value.into();
+            }
             let metadata = json!({"resourceVersion": class.metadata.resource_version, "annotations": annotations});
             patch(
                 &Api::<StorageClass>::all(self.client.clone()),
@@ -265,7 +289,7 @@ impl<'a> Cluster<'a> {
                 metadata,
             )
             .await?;
-            println!("StorageClass {name} now backs up to {repository}");
+            println!("{message}");
         }
         Ok(())
     }
