@@ -19,6 +19,7 @@ use caravel_backup::job::{Backup, Outcome, Subset};
 
 use crate::context::Context;
 use crate::error::JobError;
+use crate::group::Step;
 use crate::restic::Restic;
 use crate::restic::repair::{Health, check_and_repair};
 use crate::restic::snapshot::{self, Snapshot};
@@ -143,9 +144,13 @@ impl Run<'_> {
     fn save_and_check(&mut self, survey: Survey, files: FilesToRead) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.last_check = None;
-        let existing = snapshot::current(&self.snapshots, survey.fingerprint());
+        let existing = snapshot::current(&self.snapshots, survey.fingerprint())
+            .filter(|_| files == FilesToRead::Changed);
+        // If one volume of a pod has changed, all are saved. This one may change before the pause.
+        let must_save = self.context.meet(Step::Surveyed, existing.is_none())?;
         // The volume has not changed since that backup, so only the check is needed.
-        if let (Some(backup), FilesToRead::Changed) = (existing, files) {
+        if !must_save && let Some(backup) = existing {
+            self.context.member.leave();
             let read_data = self.settings.read_data.take();
             self.record_check(check_and_repair(restic, read_data)?);
             return self.require_data(backup);
@@ -214,7 +219,10 @@ impl Run<'_> {
             parent,
             sequence,
             max_pause,
-        )?;
+        );
+        // The pod's other volumes do not wait for the check, or for a second attempt.
+        self.context.member.leave();
+        let captured = captured?;
         self.has_saved = true;
         if let Some(warning) = captured.warning {
             self.warn(warning);

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use caravel_backup::job::Volume;
 use caravel_node_state::pods::Pods;
@@ -14,6 +14,7 @@ use caravel_volumes::local_path::{DIRECTORY, moved};
 use parking_lot::Mutex;
 
 use crate::error::{JobError, io};
+use crate::group::{Member, PauseLock, Step};
 
 /// A waiting job checks this often whether it was cancelled.
 pub(crate) const POLL: Duration = Duration::from_millis(50);
@@ -62,9 +63,9 @@ pub(crate) struct Context<'a> {
     pub node: &'a Node,
     pub volume: &'a Volume,
     pub control: &'a Control,
-    /// The lock that a job holds while it pauses pods. Only one job may do so at a time,
-    /// because jobs for different volumes may need to pause the same pod.
-    pub pausing: &'a Mutex<()>,
+    /// The job's place among the backups of the same pods' volumes.
+    pub member: &'a Member,
+    pub pausing: &'a PauseLock,
 }
 
 /// A pod that has the volume mounted and has running processes.
@@ -75,6 +76,21 @@ pub(crate) struct VolumeUser {
 }
 
 impl Context<'_> {
+    /// Waits until the backups of the pods' other volumes have reached `step` too. Returns whether
+    /// this backup or one of those objects there.
+    pub fn meet(&self, step: Step, objects: bool) -> Result<bool, JobError> {
+        let started = Instant::now();
+        self.member.meet(step, objects, |volume| {
+            // The minutes are shown, because a job whose message never changes counts as stuck.
+            let minutes = started.elapsed().as_secs() / 60;
+            let message = format!(
+                "waiting for the backup of the pod's volume {volume} ({minutes} min so far)"
+            );
+            self.control.set_progress(message);
+            self.control.check_cancelled()
+        })
+    }
+
     /// Returns the volume's directory on this node. If the node's data directory was moved after
     /// the volume was created, this is the volume's new location.
     pub fn volume_directory(&self) -> Result<PathBuf, JobError> {

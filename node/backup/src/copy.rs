@@ -342,10 +342,10 @@ mod tests {
 
     use caravel_backup::job::Volume;
     use caravel_node_state::pods::Pods;
-    use parking_lot::Mutex;
 
     use super::*;
     use crate::context::{Control, Node};
+    use crate::group::{Member, PauseLock};
 
     #[test]
     fn a_copy_leaves_the_eviction_threshold_free() {
@@ -365,7 +365,8 @@ mod tests {
                     ..Volume::default()
                 },
                 control: &Control::default(),
-                pausing: &Mutex::new(()),
+                member: &Member::alone(""),
+                pausing: &PauseLock::default(),
             };
             check_space(&context, 1)
         };

@@ -99,6 +99,8 @@ pub enum ViewError {
     Copy(std::io::Error),
     #[error("a file that was not copied changed during the upload")]
     Stale,
+    #[error("another of their volumes needed that")]
+    OtherVolume,
 }
 
 impl JobError {

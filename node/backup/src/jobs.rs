@@ -2,7 +2,7 @@
 //! at a time for each volume. A new job cancels the volume's running job, which a former leader may
 //! have started.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -12,13 +12,15 @@ use parking_lot::Mutex;
 
 use crate::context::{Context, Control, Node, POLL};
 use crate::error::JobError;
+use crate::group::{Group, JOIN_TIMEOUT, Member, PauseLock};
 use crate::program::process;
 use crate::restic::Restic;
 use crate::restic::snapshot::Snapshot;
 use crate::volume::pause;
 use crate::{backup, copy, restic, verify};
 
-/// The limit on concurrent jobs. Further jobs wait.
+/// The limit on concurrent jobs. Further jobs wait. The backups of one pod's volumes count as one
+/// job, because they wait for each other.
 const MAX_JOBS: usize = 4;
 /// A backup or a verification starts only while fewer than this many jobs run. Both can take hours,
 /// so they leave one slot free for a restore or a move, during which the volume's pods are stopped.
@@ -27,9 +29,13 @@ const MAX_JOBS_BEFORE_BACKUP: usize = MAX_JOBS - 1;
 #[derive(Default)]
 pub struct Jobs {
     /// The running jobs, by the volume's name. A listing of backups has a key of its own.
-    running: Mutex<BTreeMap<String, Arc<Control>>>,
-    /// Held while a job freezes pods. A pod may have several volumes, so only one job may do that.
-    pausing: Mutex<()>,
+    running: Mutex<BTreeMap<String, Running>>,
+    pausing: PauseLock,
+}
+
+struct Running {
+    control: Arc<Control>,
+    group: Arc<Group>,
 }
 
 /// A job's entry in `Jobs::running`, with its key. Dropping it removes the entry.
@@ -57,11 +63,12 @@ impl Jobs {
         archive: OwnedFd,
         control: &Arc<Control>,
     ) -> Result<Outcome, JobError> {
-        let _slot = self.admit(job, control)?;
+        let (_slot, member) = self.admit(job, control)?;
         let context = Context {
             node,
             volume: &job.volume,
             control,
+            member: &member,
             pausing: &self.pausing,
         };
         let result = dispatch(&context, &job.work, archive);
@@ -73,9 +80,15 @@ impl Jobs {
     /// cgroups. A backup freezes pods, and they stay frozen if the process that should thaw them is
     /// killed with the daemon.
     pub fn recover(&self, node: &Node) {
-        let pausing = self.pausing.lock();
-        pause::thaw(&node.run_dir.join(pause::RECORD));
-        drop(pausing);
+        let member = Member::alone("");
+        let permit = loop {
+            match self.pausing.try_acquire(&member) {
+                Some(permit) => break permit,
+                None => std::thread::sleep(POLL),
+            }
+        };
+        pause::thaw_all(&node.run_dir);
+        drop(permit);
         let running = self.running.lock();
         if running.is_empty() {
             let _ = std::fs::remove_dir_all(restic::scratch_directories(node));
@@ -83,7 +96,7 @@ impl Jobs {
         }
     }
 
-    fn admit(&self, job: &Job, control: &Arc<Control>) -> Result<Slot<'_>, JobError> {
+    fn admit(&self, job: &Job, control: &Arc<Control>) -> Result<(Slot<'_>, Member), JobError> {
         let key = match job.work {
             Work::List { .. } => format!("{}/list", job.volume.name),
             _ => job.volume.name.clone(),
@@ -92,17 +105,37 @@ impl Jobs {
             control.check_cancelled()?;
             let mut running = self.running.lock();
             if let Some(earlier) = running.get(&key) {
-                earlier.cancel();
-            } else if running.len() < limit(&job.work) {
-                running.insert(key.clone(), control.clone());
+                earlier.control.cancel();
+            } else if let Some(member) = try_start(&running, &job.volume.name, &job.work) {
+                let entry = Running {
+                    control: control.clone(),
+                    group: member.group(),
+                };
+                running.insert(key.clone(), entry);
                 control.set_progress("starting");
-                return Ok(Slot { jobs: self, key });
+                return Ok((Slot { jobs: self, key }, member));
             }
             drop(running);
             control.set_progress("waiting for the node's other jobs");
             std::thread::sleep(POLL);
         }
     }
+}
+
+/// Joins the running group that waits for this job, or else starts a group if there is room.
+fn try_start(running: &BTreeMap<String, Running>, volume: &str, work: &Work) -> Option<Member> {
+    let mut others = BTreeSet::new();
+    if let Work::Backup { together_with, .. } = work {
+        others.clone_from(together_with);
+        let joined = running
+            .values()
+            .find_map(|job| Member::join(&job.group, volume, &others));
+        if joined.is_some() {
+            return joined;
+        }
+    }
+    let groups = BTreeSet::from_iter(running.values().map(|job| Arc::as_ptr(&job.group)));
+    (groups.len() < limit(work)).then(|| Member::first(volume, &others, JOIN_TIMEOUT))
 }
 
 /// A job starts only while fewer than this many are running.
@@ -125,6 +158,7 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             has_backups,
             read_data,
             saves_all_files,
+            together_with: _,
         } => {
             let settings = backup::Settings {
                 retention: *retention,

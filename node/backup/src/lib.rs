@@ -8,6 +8,7 @@ mod backup;
 mod context;
 mod copy;
 mod error;
+mod group;
 mod jobs;
 mod program;
 mod restic;

@@ -166,3 +166,25 @@ is "$(files "$(path)")" "$expected"
 claim data local-path 64Mi | kubectl -n kube-public create -f -
 shows 'restic failed' volume restore data -n kube-public --to node-1 --backup "$backup"
 ok "a recreated claim gets its backup, and one in another namespace does not"
+
+rows() { # CLAIM: the number of lines in its last backup
+  RESTIC_PASSWORD=$(printf %s "default/$1" | openssl dgst -sha256 -hmac word -r | cut -d' ' -f1) \
+    restic --repo "$work/backups/default/$1" --no-lock dump latest --tag consistent /data/rows | wc -l
+}
+create << END
+$(claim tables local-path 64Mi)
+---
+$(claim journal local-path 64Mi)
+---
+{kind: Pod, apiVersion: v1, metadata: {name: pair}, spec: {terminationGracePeriodSeconds: 1,
+ volumes: [{name: a, persistentVolumeClaim: {claimName: journal}}, {name: b, persistentVolumeClaim: {claimName: tables}}],
+ containers: [{name: main, image: 'busybox:1.36', command: [sh, -c, 'while :; do echo >> /a/rows; echo >> /b/rows; sleep 0.01; done'],
+  volumeMounts: [{name: a, mountPath: /a}, {name: b, mountPath: /b}]}]}}
+END
+eventually 60 ready pair
+said=$(volume backup tables)
+lacks 'same instant' echo "$said"
+watch_shows 60 'saved backup' events_of journal
+journal=$(rows journal) tables=$(rows tables)
+[[ $tables != 0 && $((journal - tables)) == [01] ]] || die "the volumes are of different instants: $journal and $tables rows"
+ok "a backup saves all volumes of a pod at one instant"

@@ -13,6 +13,7 @@ mod backups;
 mod disruption;
 mod driver;
 mod error;
+mod group;
 mod jobs;
 mod plan;
 mod record;

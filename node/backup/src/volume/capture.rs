@@ -10,6 +10,9 @@
 //!
 //! If the pods are writing but have changed little, the live pass is skipped.
 //!
+//! The volumes of one pod must be captured in the same pause (see [`crate::group`]). They all take
+//! a live and a staged pass, and all take a paused pass if one of them needs it.
+//!
 //! A view is impossible if the node lacks FUSE, if the volume has a subvolume or too many files to
 //! index, or if copying the changes fails or takes too much time or space (see [`ViewError`]).
 //!
@@ -32,6 +35,7 @@ use rustix::fd::AsFd as _;
 
 use crate::context::Context;
 use crate::error::JobError;
+use crate::group::Step;
 use crate::program::Mount;
 use crate::restic::snapshot::{self, DRAFT, Snapshot};
 use crate::restic::{Draft, Restic};
@@ -127,6 +131,14 @@ pub(crate) fn save(
         Some(draft) => draft,
         None => passes.start_with_live_pass(survey.state, parent, &mut warnings)?,
     };
+    context.meet(Step::Saved, false)?;
+    let unsaved = context.member.unsaved();
+    if !unsaved.is_empty() {
+        warnings.push(format!(
+            "the pod's other volumes were not all saved at the same instant: {}",
+            unsaved.join(", ")
+        ));
+    }
     passes.tag_as_backup(&draft, sequence)?;
     let warning = warnings.join("; ");
     Ok(Captured {
@@ -182,6 +194,9 @@ impl Passes<'_> {
         state: &IndexedScan,
         parent: Option<&Snapshot>,
     ) -> Result<Option<ConsistentDraft>, JobError> {
+        if !self.context.member.is_alone() {
+            return Ok(None);
+        }
         // The unchanged files must be in an earlier backup.
         let Some(backup) = parent.and_then(Snapshot::backup) else {
             return Ok(None);
@@ -235,9 +250,11 @@ impl Passes<'_> {
         let after = self.scan_and_index(index_before.ok().as_ref())?;
         // The draft is consistent if no write was in progress at the survey, and none came later.
         let was_idle = scan_before.latest_ctime < self.recent_since;
-        if was_idle && after.scan.fingerprint == scan_before.fingerprint {
+        let is_unchanged = after.scan.fingerprint == scan_before.fingerprint;
+        if was_idle && is_unchanged && self.context.member.is_alone() {
             return self.accept_draft(live_draft, after);
         }
+        self.context.meet(Step::Prepared, false)?;
 
         let live_snapshot = ParentSnapshot {
             id: &live_draft.id,
@@ -245,13 +262,23 @@ impl Passes<'_> {
             may_be_torn: true,
         };
         // `obstacle` says why no view is possible.
-        let (obstacle, index_after) = match after.index {
-            Err(obstacle) => (obstacle, None),
+        let (staged, index_after) = match after.index {
+            Err(obstacle) => (Err(obstacle), None),
             Ok(index) => match self.staged_pass(&index, &live_snapshot) {
-                Ok(draft) => return Ok(draft),
-                Err(JobError::NoView(obstacle)) => (obstacle, Some(index)),
+                Ok(draft) => (Ok(draft), Some(index)),
+                Err(JobError::NoView(obstacle)) => (Err(obstacle), Some(index)),
                 Err(error) => return Err(error),
             },
+        };
+        let needs_paused_pass = self.context.meet(Step::Uploaded, staged.is_err())?;
+        let obstacle = match staged {
+            Ok(draft) if !needs_paused_pass => return Ok(draft),
+            Ok(draft) => {
+                // Free the space of the copied files.
+                drop(draft);
+                ViewError::OtherVolume
+            }
+            Err(obstacle) => obstacle,
         };
 
         let draft = self.paused_pass(index_after.as_ref(), &live_draft.id)?;
@@ -279,7 +306,7 @@ impl Passes<'_> {
             source.parent().unwrap_or(source),
             &*context.node.disk_reserve,
         )?;
-        let pause = Pause::begin(context, self.max_pause)?;
+        let pause = Pause::begin(context, self.max_pause, Step::Staged)?;
         context
             .control
             .set_progress("copying the last changes while the pods are paused");
@@ -301,8 +328,7 @@ impl Passes<'_> {
             copy_time_limit,
         );
         // Resume the pods and count the pause, even if the copying has failed.
-        let elapsed = pause.elapsed()?;
-        drop(pause);
+        let elapsed = pause.finish()?;
         self.total_pause.set(self.total_pause.get() + elapsed);
         let (scan, index) = staged?;
         check_holes(context, &scan)?;
@@ -327,7 +353,7 @@ impl Passes<'_> {
             context, source, ..
         } = self;
         let control = context.control;
-        let pause = Pause::begin(context, self.max_pause)?;
+        let pause = Pause::begin(context, self.max_pause, Step::Captured)?;
         control.set_progress("saving the last changes while the pods are paused");
         let mapped = mapped_inodes(&context.users()?);
         // Make restic read the memory-mapped and the recently changed files again, because the live
@@ -352,8 +378,7 @@ impl Passes<'_> {
             abort_if_overdue,
         )?;
         let after_upload = scan_volume(source, control)?;
-        let elapsed = pause.elapsed()?;
-        drop(pause);
+        let elapsed = pause.finish()?;
         if after_upload.fingerprint != before_upload.scan.fingerprint {
             return Err(JobError::Changed);
         }

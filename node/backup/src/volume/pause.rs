@@ -3,6 +3,9 @@
 //!
 //! A child process, the *guard*, both freezes and thaws the pods. The pause therefore ends in time
 //! even if the daemon dies, is stopped, or hangs on a disk.
+//!
+//! The backups of one pod's volumes each have a guard. None is told to thaw the pod until all the
+//! volumes are captured.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -10,20 +13,24 @@ use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use caravel_runtime::cgroup::Hierarchy;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
-use parking_lot::MutexGuard;
 
-use crate::context::{Context, VolumeUser};
+use crate::context::{Context, POLL, VolumeUser};
 use crate::error::{JobError, io};
+use crate::group::{Permit, Step};
 
 /// The hidden subcommand that runs [`guard`].
 pub const COMMAND: &str = "pause-guard";
-/// A file in the run directory that lists the cgroups that may be frozen, one per line.
-pub(crate) const RECORD: &str = "paused-pods";
+/// The start of the name of each file in the run directory that lists cgroups that may be frozen,
+/// one per line.
+const RECORD: &str = "paused-pods";
+/// The longest wait for the pauses of other backups.
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// An active pause of a volume's pods. Dropping this value resumes the pods.
 pub(crate) struct Pause<'a> {
@@ -34,23 +41,30 @@ pub(crate) struct Pause<'a> {
     record: PathBuf,
     started: Instant,
     limit: Duration,
-    /// Only one job may pause pods at a time, because a pod may have several volumes.
-    _pausing: MutexGuard<'a, ()>,
+    /// The step that the pod's other volumes must reach before the pods resume.
+    last_step: Step,
+    _permit: Arc<Permit>,
 }
 
 impl<'a> Pause<'a> {
     /// Freezes every pod that uses the volume, for at most `limit`.
-    pub fn begin(context: &'a Context<'a>, limit: Duration) -> Result<Self, JobError> {
+    pub fn begin(
+        context: &'a Context<'a>,
+        limit: Duration,
+        last_step: Step,
+    ) -> Result<Self, JobError> {
         context.control.set_progress("pausing the pods");
-        let pausing = context.pausing.try_lock_for(Duration::from_secs(3600));
-        let pausing = pausing.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
-        // The job may have been cancelled while it waited for the lock.
-        context.control.check_cancelled()?;
+        let permit = wait_for_permit(context)?;
         let users = context.users()?;
-        let record = context.node.run_dir.join(RECORD);
+        let record = context
+            .node
+            .run_dir
+            .join(format!("{RECORD}-{:.200}", context.volume.name));
         let cgroups = String::from_iter(users.iter().flat_map(|user| [&user.cgroup, "\n"]));
         fs::write(&record, cgroups).map_err(io("record the paused pods"))?;
         let started = Instant::now();
+        // Tell the pod's other volumes when this guard resumes the pods.
+        context.member.deadline(last_step, started + limit);
         let guard = Command::new("/proc/self/exe")
             .arg0("caravel")
             .arg(COMMAND)
@@ -68,7 +82,8 @@ impl<'a> Pause<'a> {
             record,
             started,
             limit,
-            _pausing: pausing,
+            last_step,
+            _permit: permit,
         };
         pause.excuse_probes(limit);
         // The guard prints a newline once the pods are frozen.
@@ -82,15 +97,46 @@ impl<'a> Pause<'a> {
         Ok(pause)
     }
 
-    /// How long pods have been paused, or an error if the guard may have resumed them.
+    /// How long pods have been paused, or an error if a guard may have resumed them.
     pub fn elapsed(&self) -> Result<Duration, JobError> {
         if self.users.is_empty() {
             return Ok(Duration::ZERO);
         }
-        match self.started.elapsed() {
-            elapsed if elapsed < self.limit => Ok(elapsed),
-            _ => Err(JobError::PauseLimit(self.limit)),
+        if self.is_overdue() {
+            return Err(JobError::PauseLimit(self.limit));
         }
+        Ok(self.started.elapsed())
+    }
+
+    /// Resumes the pods, and returns how long they were paused. Fails if they may have been resumed
+    /// before this call.
+    pub fn finish(self) -> Result<Duration, JobError> {
+        let own = self.elapsed()?;
+        let waiting_since = Instant::now();
+        self.wait_for_other_volumes();
+        if self.users.is_empty() {
+            return Ok(own);
+        }
+        Ok(own + waiting_since.elapsed())
+    }
+
+    fn is_overdue(&self) -> bool {
+        let own = self.started + self.limit;
+        Instant::now() >= self.context.member.deadline(self.last_step, own)
+    }
+
+    /// Waits even if the job is cancelled, since the other volumes rely on the pause. If the time
+    /// runs out, the backups of those volumes fail.
+    fn wait_for_other_volumes(&self) {
+        let member = self.context.member;
+        let deadline = member.deadline(self.last_step, self.started + self.limit);
+        let _ = member.meet(self.last_step, false, |_| {
+            if Instant::now() < deadline {
+                Ok(())
+            } else {
+                Err(JobError::PauseLimit(self.limit))
+            }
+        });
     }
 
     /// Tells the node agent that the pods are paused for `remaining`, so that their probes do not
@@ -107,12 +153,25 @@ impl<'a> Pause<'a> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
+        self.wait_for_other_volumes();
         // `wait` first closes the guard's standard input, which makes the guard thaw the pods and
         // exit.
         let _ = self.guard.wait();
         thaw(&self.record);
         self.excuse_probes(Duration::ZERO);
     }
+}
+
+fn wait_for_permit(context: &Context<'_>) -> Result<Arc<Permit>, JobError> {
+    let started = Instant::now();
+    while started.elapsed() < MAX_WAIT {
+        context.control.check_cancelled()?;
+        if let Some(permit) = context.pausing.try_acquire(context.member) {
+            return Ok(permit);
+        }
+        std::thread::sleep(POLL);
+    }
+    Err(JobError::Stalled("another backup".to_owned()))
 }
 
 /// The guard's main function. Freezes the cgroups that the file `record` lists, and then prints a
@@ -150,8 +209,17 @@ fn freeze_until(record: &Path, deadline: Instant) -> io::Result<()> {
     Ok(())
 }
 
+/// Thaws the cgroups of every record in the run directory.
+pub(crate) fn thaw_all(run_dir: &Path) {
+    for entry in fs::read_dir(run_dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(RECORD) {
+            thaw(&entry.path());
+        }
+    }
+}
+
 /// Thaws the cgroups that the file `record` lists, and deletes the file.
-pub(crate) fn thaw(record: &Path) {
+fn thaw(record: &Path) {
     for cgroup in fs::read_to_string(record).unwrap_or_default().lines() {
         Hierarchy::detect().thaw(cgroup);
     }

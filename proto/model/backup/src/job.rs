@@ -7,7 +7,7 @@
 //! A request's body is one [`Job`] on a line, followed by the archive for an import. The response
 //! has one [`Report`] on each line, except that the response to an export is the archive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -72,6 +72,10 @@ pub enum Work {
         /// Forces a new backup that reads every file, because the last backup cannot be trusted.
         #[serde(default)]
         saves_all_files: bool,
+        /// The other volumes of this volume's pods, which get such a job at the same time. The node
+        /// pauses the pods once for all of them.
+        #[serde(default)]
+        together_with: BTreeSet<String>,
     },
     List {
         repository: Repository,

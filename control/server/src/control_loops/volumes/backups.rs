@@ -19,9 +19,10 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
 
 use super::error::StepError;
+use super::group::{Group, MAX_VOLUMES};
 use super::jobs::Jobs;
 use super::record::{Record, shortened};
-use super::turns::Turns;
+use super::turns::{Turn, Turns};
 use super::{repository, rotation};
 
 /// The maximum bytes of a backup's ID and its volume's name together. A node supplies both, and
@@ -99,7 +100,11 @@ pub(super) async fn back_up(
     // them again, since they may have changed meanwhile.
     repository::of(&record.cluster(), volume)?;
     let claim = claim_name(volume).unwrap_or_default();
-    let turn = turns.wait(record, &claim, node).await;
+    let find_group = || caravel_host::blocking(|| Group::of(&record.cluster(), &claim, node));
+    let others = find_group().names();
+    let turn = turns.wait(record, &claim, node, &others).await;
+    let group = find_group();
+    group.start_others(record, node).await?;
     let (repository, class) = repository::of(&record.cluster(), volume)?;
     let started = time::now();
     let status = Status::of(volume);
@@ -109,11 +114,12 @@ pub(super) async fn back_up(
     let work = Work::Backup {
         repository,
         retention: class.policy.retention,
-        max_pause: class.policy.max_pause,
+        max_pause: class.policy.max_pause.max(group.max_pause),
         has_backups: last_backup(volume).is_some() && !has_repository_changed,
         read_data,
         // After damage, the last backup cannot be trusted, so the node reads every file again.
         saves_all_files: status.damage.is_some(),
+        together_with: group.names(),
     };
     let mut jobs = Jobs::new(record, volume);
     jobs.volume.settings = class.policy.recorded_settings();
@@ -130,15 +136,7 @@ pub(super) async fn back_up(
         format!("nothing has changed since backup {}", backup.id)
     };
     let pause_ms = if is_new { backup.pause_ms } else { 0 };
-    let mut warning_lines = Vec::new();
-    // A backup may run in spite of a PodDisruptionBudget. Warn of that only if pods were paused.
-    if pause_ms > 0
-        && let Some(budget) = &turn.exceeded_budget
-    {
-        warning_lines.push(format!(
-            "The pods were paused although the PodDisruptionBudget {budget} did not allow it."
-        ));
-    }
+    let mut warning_lines = pause_warnings(&turn, &group, pause_ms);
     warning_lines.extend(warning);
     let warnings = warning_lines.join("\n");
     let message = format!("{summary}; pods were paused for {pause_ms} ms\n{warnings}");
@@ -173,6 +171,24 @@ pub(super) async fn back_up(
             status.write_to(volume);
         })
         .await
+}
+
+fn pause_warnings(turn: &Turn, group: &Group, pause_ms: u64) -> Vec<String> {
+    let mut lines = Vec::new();
+    // A backup may run in spite of a PodDisruptionBudget. Warn of that only if pods were paused.
+    if pause_ms > 0
+        && let Some(budget) = &turn.exceeded_budget
+    {
+        lines.push(format!(
+            "The pods were paused although the PodDisruptionBudget {budget} did not allow it."
+        ));
+    }
+    if group.is_too_large {
+        lines.push(format!(
+            "The pods have more than {MAX_VOLUMES} volumes, so each is saved at its own instant."
+        ));
+    }
+    lines
 }
 
 /// Has `node` restore the backup `id` as a test, and records the result. Without an ID, the

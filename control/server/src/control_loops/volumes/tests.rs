@@ -9,6 +9,8 @@
 //!
 //! A claim has the fault `Unverified` until its last backup was either checked or verified.
 
+mod groups;
+
 use std::io;
 
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY};

@@ -77,7 +77,16 @@ impl Turns {
     /// 2. A conflicting backup, which pauses other pods of the same workload or budget, is running
     ///    or is ahead in the queue. The backup waits.
     /// 3. The backup gets its turn.
-    pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
+    ///
+    /// A backup does not wait while that of a volume in `group` runs, because the running backup
+    /// waits for this one, and both pause the same pods.
+    pub async fn wait(
+        &self,
+        record: &Record,
+        claim: &ObjectName,
+        node: &str,
+        group: &BTreeSet<String>,
+    ) -> Turn {
         let mut turn = Turn {
             turns: self.clone(),
             key: BackupId {
@@ -91,8 +100,9 @@ impl Turns {
         loop {
             let disruption =
                 caravel_host::blocking(|| Disruption::of(&record.cluster(), claim, node));
+            let joins = self.is_any_running(group);
             let message = match disruption.shortfall.clone() {
-                Some(shortfall) if should_wait_for(&shortfall, waited_for_budget) => {
+                Some(shortfall) if !joins && should_wait_for(&shortfall, waited_for_budget) => {
                     self.step_aside(&turn.key);
                     let minutes = MAX_BUDGET_WAIT
                         .saturating_sub(waited_for_budget)
@@ -106,7 +116,7 @@ impl Turns {
                 }
                 // There is no shortfall, or the backup goes ahead in spite of it.
                 shortfall => {
-                    let other = match self.try_start(&turn.key, disruption) {
+                    let other = match self.try_start(&turn.key, disruption, joins) {
                         Ok(()) => {
                             turn.exceeded_budget = shortfall.map(|shortfall| shortfall.budget);
                             return turn;
@@ -124,14 +134,21 @@ impl Turns {
         }
     }
 
+    fn is_any_running(&self, volumes: &BTreeSet<String>) -> bool {
+        let queue = self.0.lock();
+        queue
+            .iter()
+            .any(|entry| entry.is_running && volumes.contains(&entry.key.volume))
+    }
+
     /// Keeps the backup's place in the queue, but stops it from blocking other backups.
     fn step_aside(&self, key: &BackupId) {
         put(&mut self.0.lock(), key, Disruption::default());
     }
 
     /// Starts the turn if possible. The error names a conflicting claim whose backup is running or
-    /// is ahead in the queue.
-    fn try_start(&self, key: &BackupId, disruption: Disruption) -> Result<(), String> {
+    /// is ahead in the queue. A backup that `joins` a running one always starts.
+    fn try_start(&self, key: &BackupId, disruption: Disruption, joins: bool) -> Result<(), String> {
         let mut queue = self.0.lock();
         let own_index = put(&mut queue, key, disruption);
         let blocker = queue.iter().enumerate().find(|(index, entry)| {
@@ -141,7 +158,7 @@ impl Turns {
                     .disruption
                     .conflicts_with(&queue[own_index].disruption)
         });
-        if let Some((_, entry)) = blocker {
+        if !joins && let Some((_, entry)) = blocker {
             return Err(entry.disruption.claim.name.clone());
         }
         queue[own_index].is_running = true;
