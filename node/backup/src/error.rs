@@ -39,7 +39,7 @@ pub enum JobError {
     )]
     NoConfig,
     #[error(
-        "the repository was not created, because its folder could not be listed: check the permission to list it and the region, or install restic 0.17 or later"
+        "the repository's folder could not be listed: check the permission to list it and the region. Only restic 0.17 or later creates a repository without that"
     )]
     ListingFailed,
     #[error("the repository is damaged: {0}")]

@@ -142,8 +142,8 @@ fn try_start(running: &BTreeMap<String, Running>, volume: &str, work: &Work) -> 
 fn limit(work: &Work) -> usize {
     match work {
         // An import holds its slot while it waits for an export, so limiting exports could
-        // deadlock. `Find` and `RemoveEmpty` finish at once.
-        Work::Export | Work::Find | Work::RemoveEmpty => usize::MAX,
+        // deadlock. `Find` and `RemoveEmpty` finish at once, and a new volume waits for `Probe`.
+        Work::Export | Work::Find | Work::RemoveEmpty | Work::Probe { .. } => usize::MAX,
         Work::Backup { .. } | Work::Verify { .. } => MAX_JOBS_BEFORE_BACKUP,
         _ => MAX_JOBS,
     }
@@ -173,6 +173,10 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             let snapshots = Restic::new(context, repository)?.open()?;
             let backups = snapshots.iter().filter_map(Snapshot::backup);
             Ok(Outcome::Listed(backups.take(MAX_LISTED).collect()))
+        }
+        Work::Probe { repository } => {
+            let exists = Restic::new(context, repository)?.exists()?;
+            Ok(Outcome::Probed { exists })
         }
         Work::Restore { repository, backup } => {
             copy::restore(context, &Restic::new(context, repository)?, backup)

@@ -30,6 +30,7 @@ use crate::program::process;
 use crate::program::{self, DATA, Event, Mount, VOLUME_STALL_TIMEOUT};
 use damage::Damage;
 use directory::Reserve;
+use listing::Listing;
 use snapshot::Snapshot;
 
 /// restic's exit code for a snapshot that lacks some files.
@@ -250,11 +251,28 @@ impl<'a> Restic<'a> {
     /// As [`Self::open`], but creates a repository that does not exist.
     pub fn open_or_create(&self) -> Result<Vec<Snapshot>, JobError> {
         self.context.control.set_progress("reading the repository");
-        let listing = match self.repository.base.strip_prefix("s3:") {
-            Some(base) => listing::in_bucket(self.repository, base, self.context.control),
-            None => directory::visit(self.context, self.repository, Reserve::Fill)?,
-        };
+        let listing = self.list(Reserve::Fill)?;
         repository::open_or_create(listing, || self.snapshots(), || self.run(&["init"]))
+    }
+
+    /// Whether the repository has a key or a snapshot. This does not run restic.
+    pub fn exists(&self) -> Result<bool, JobError> {
+        match self.list(Reserve::Leave)? {
+            Listing::Empty => Ok(false),
+            Listing::Occupied => Ok(true),
+            Listing::Unknown | Listing::NotS3 => Err(JobError::ListingFailed),
+        }
+    }
+
+    fn list(&self, reserve: Reserve) -> Result<Listing, JobError> {
+        match self.repository.base.strip_prefix("s3:") {
+            Some(base) => Ok(listing::in_bucket(
+                self.repository,
+                base,
+                self.context.control,
+            )),
+            None => directory::visit(self.context, self.repository, reserve),
+        }
     }
 
     /// If the repository is a directory, checks that it is reachable. Such a repository has a

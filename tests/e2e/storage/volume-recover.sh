@@ -64,6 +64,12 @@ backups[shop/data]=$(back_up shop/data)
 shows "verified backup ${backups[shop/data]}" volume verify -n shop data
 kubectl -n blog delete pvc again
 manifest blog/again 16Mi | create
+kubectl -n blog annotate pvc again volume.kubernetes.io/selected-node=node-1
+watch_shows 30 'a claim of this name has backups' events_of again -n blog
+gives Pending of_claim blog/again '{.status.phase}'
+ok "a new claim that has backups gets no empty volume"
+eventually 30 gives '' of_claim blog/again '{.metadata.annotations.volume\.kubernetes\.io/selected-node}'
+kubectl -n blog annotate pvc again caravel.io/recovery=skipped
 provision blog/again
 back_up blog/again
 mv "$repository/blog/again" "$work/again"
@@ -107,6 +113,7 @@ ok "a second run changes nothing"
 mv "$work/again" "$repository/blog/again"
 shows 'Choose one with --backup' recover blog
 manifest blog/again 16Mi | create
+kubectl -n blog annotate pvc again caravel.io/recovery=skipped
 provision blog/again
 previous=$(path blog/again)
 touch "$previous/own"
@@ -115,7 +122,7 @@ gives "$previous" path blog/again
 ok "neither an empty replacement is restored, nor a claim with its own volume"
 
 # An interrupted recovery leaves this annotation.
-kubectl -n blog annotate pvc again caravel.io/recovery=started
+kubectl -n blog annotate --overwrite pvc again caravel.io/recovery=started
 shows 'The previous data stays' recover blog/again --backup "${backups[blog/again]}" --to node-2
 gives "${expected[blog/again]}" files blog/again
 gives node-2 node blog/again

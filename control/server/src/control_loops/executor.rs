@@ -157,7 +157,12 @@ impl Executor for ApiExecutor {
                     .await?
             }
             // Creates a directory on a node, and then the local PersistentVolume for it.
-            Action::Provision { node, volume } => client.provision(node.as_str(), volume).await?,
+            Action::Provision { node, volume } => {
+                let node = node.as_str();
+                let hold = super::volumes::hold::check(&self.api, Some(epoch), node, &volume);
+                Box::pin(hold).await?;
+                client.provision(node, volume).await?
+            }
             Action::Discard { node, path } => {
                 client.remove_directory(node.as_str(), &path).await?;
                 return Ok(Applied {

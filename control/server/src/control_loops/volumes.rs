@@ -14,6 +14,7 @@ mod disruption;
 mod driver;
 mod error;
 mod group;
+pub(crate) mod hold;
 mod jobs;
 mod plan;
 mod record;

@@ -80,6 +80,10 @@ pub enum Work {
     List {
         repository: Repository,
     },
+    /// Checks whether the repository exists, without opening it.
+    Probe {
+        repository: Repository,
+    },
     Restore {
         repository: Repository,
         backup: String,
@@ -187,6 +191,9 @@ pub enum Outcome {
         was_compared: bool,
     },
     Listed(Vec<Backup>),
+    Probed {
+        exists: bool,
+    },
     Checked {
         bytes: u64,
     },

@@ -18,6 +18,10 @@ pub use retention::Retention;
 pub const LAST_BACKUP: &str = "caravel.io/last-backup";
 /// On a PersistentVolume: the milliseconds for which its last backup paused its pods.
 pub const LAST_PAUSE: &str = "caravel.io/last-backup-pause-ms";
+/// On a PersistentVolumeClaim: somebody has decided whether the claim's backups are restored.
+pub const RECOVERY: &str = "caravel.io/recovery";
+/// The value of [`RECOVERY`] for a claim that starts with an empty volume.
+pub const SKIPPED: &str = "skipped";
 
 pub fn last_backup(volume: &PersistentVolume) -> Option<Timestamp> {
     annotation(&volume.metadata, LAST_BACKUP)?.parse().ok()

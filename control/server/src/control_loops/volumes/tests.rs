@@ -10,6 +10,7 @@
 //! A claim has the fault `Unverified` until its last backup was either checked or verified.
 
 mod groups;
+mod holds;
 
 use std::io;
 

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, SELECTED_NODE, annotation, claims_of};
 use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
+use caravel_backup::{RECOVERY, SKIPPED};
 use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_controllers::storage::local_path::ON_NODE;
@@ -108,7 +109,12 @@ async fn wait_until_bound(
             Instant::now() < deadline && !is_rejected,
             "the claim got no volume on {node}: see `kubectl describe pvc {name}`"
         );
-        if !is_annotated {
+        if annotation(&claim.metadata, RECOVERY).is_none() {
+            // A claim that has backups gets no empty volume without this annotation.
+            let patch = json!({"metadata": {"annotations": {RECOVERY: SKIPPED}}});
+            with_timeout(claims.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+                .await?;
+        } else if !is_annotated {
             let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
             with_timeout(claims.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
                 .await?;

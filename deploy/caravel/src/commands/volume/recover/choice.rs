@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// An annotation on a claim. It is set to [`STARTED`] before the claim has a volume, and to
 /// [`FINISHED`] once the volume is restored.
-pub(super) const RECOVERY_ANNOTATION: &str = "caravel.io/recovery";
+pub(super) const RECOVERY_ANNOTATION: &str = caravel_backup::RECOVERY;
 pub(super) const STARTED: &str = "started";
 pub(super) const FINISHED: &str = "finished";
 /// A backup that is dated further in the future was made by a node with a wrong clock.
