@@ -34,6 +34,7 @@ pub use credentials::secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretName
 pub use credentials::tls::secret_names;
 pub use credentials::{acme, certificate, feed, htpasswd};
 pub use options::edits::Edits;
+pub use options::is_guessed_guard;
 pub use options::path_pattern::Refusal;
 pub use options::rewrite::Rewritten;
 pub use options::settings;

@@ -38,6 +38,7 @@ pub(crate) use affinity::service_key;
 pub use auth::{AuthUrl, Basic, External, is_routable};
 use edits::Edit;
 pub use features::Features;
+pub use foreign::is_guessed_guard;
 pub(crate) use given::NGINX;
 pub use limits::Limits;
 use snippet::Snippet;
@@ -263,6 +264,10 @@ impl Options {
         let mut ignored =
             annotations.map_or_else(Vec::new, |all| foreign::apply(&mut options, namespace, all));
         for (key, value) in annotations.into_iter().flatten() {
+            if is_guessed_guard(key, value) {
+                foreign::close(&mut options, key, "it is unknown", &mut ignored);
+                continue;
+            }
             let result = match key.strip_prefix(PREFIX) {
                 Some("shared-with") => shared_with.set(value),
                 Some(name) => options.set(name, value),
@@ -325,6 +330,31 @@ fn hsts(policy: &str) -> Option<HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_access_rule_under_an_own_prefix_closes_the_ingress() {
+        // Columns: the annotation, its value, and the reason of the reported problem.
+        #[rustfmt::skip] // a table
+        let cases = [
+            ("ingress.caravel.io/whitelist-source-range", "10.0.0.0/8", "IngressClosed"),
+            ("ingress.caravel.io/Auth-Type", "basic", "IngressClosed"),
+            ("ingress.caravel.io/allowed-ips", "10.0.0.1", "IngressClosed"),
+            ("caravel.io/denylist", "10.0.0.1", "IngressClosed"),
+            ("caravel.ingress.kubernetes.io/auth-url", "http://a/", "IngressClosed"),
+            ("ingress.caravel.io/enable-auth", "false", "InvalidAnnotation"),
+            ("ingress.caravel.io/access-log", "true", ""),
+            ("caravel.io/acme", "true", ""),
+            ("example.com/author", "caravel", ""),
+        ];
+        for (key, value, reason) in cases {
+            let annotations = [(key.to_owned(), value.to_owned())].into();
+            let (options, _, problems) = Options::parse("a", Some(&annotations));
+            let reasons: String = problems.iter().map(|problem| problem.reason).collect();
+            assert_eq!(reasons, reason, "{key}");
+            let is_open = options.admits([192, 0, 2, 1].into());
+            assert_eq!(is_open, reason != "IngressClosed", "{key}");
+        }
+    }
 
     #[test]
     fn annotations() {

@@ -146,19 +146,7 @@ pub(super) fn apply(
         // The annotation has no effect, for the reason `why`. Decide whether it closes the Ingress.
         let is_rejected_by_feature = feature_outcome.is_some();
         if may_restrict_access(key, value, is_rejected_by_feature) {
-            options.is_closed = true;
-            options.closes_hosts |= HOST_GUARD_PREFIXES
-                .iter()
-                .any(|start| without_prefix(key).starts_with(start));
-            let message = format!("{key} may restrict access, and {why}: every request gets 403");
-            // Put this problem first, since only the first few are reported.
-            problems.insert(
-                0,
-                Problem {
-                    reason: "IngressClosed",
-                    message,
-                },
-            );
+            close(options, key, &why, &mut problems);
         } else {
             let message = format!("{key} has no effect: {why}");
             problems.push(Problem {
@@ -169,6 +157,29 @@ pub(super) fn apply(
     }
     apply_snippet_limits(options, &reader);
     problems
+}
+
+/// Closes the Ingress because of the guard `key`, which has no effect for the reason `why`.
+pub(super) fn close(options: &mut Options, key: &str, why: &str, problems: &mut Vec<Problem>) {
+    options.is_closed = true;
+    options.closes_hosts |= HOST_GUARD_PREFIXES
+        .iter()
+        .any(|start| without_prefix(key).starts_with(start));
+    let reason = "IngressClosed";
+    let message = format!("{key} may restrict access, and {why}: every request gets 403");
+    // Put this problem first, since only the first few are reported.
+    problems.insert(0, Problem { reason, message });
+}
+
+/// Whether an annotation is a guard under a prefix that names Caravel, such as `caravel.io/`.
+/// Caravel has no guard of its own, so the author has guessed the name.
+pub fn is_guessed_guard(key: &str, value: &str) -> bool {
+    const MORE_PARTS: [&str; 3] = ["allowed", "source-range", "password"];
+    let key = key.to_ascii_lowercase();
+    key.split_once('/').is_some_and(|(prefix, name)| {
+        let has_guard_name = MORE_PARTS.iter().any(|part| name.contains(part));
+        prefix.contains("caravel") && (has_guard_name || may_restrict_access(&key, value, false))
+    })
 }
 
 fn without_prefix(key: &str) -> &str {

@@ -123,7 +123,8 @@ fn rule_cost<'a>(
 
 /// The properties of an Ingress's annotations that make its paths more expensive.
 struct PathSurcharges {
-    has_foreign_annotation: bool,
+    /// Whether the Ingress has a foreign annotation, or another one that closes it.
+    is_annotated: bool,
     enables_regexes: bool,
 }
 
@@ -132,7 +133,9 @@ impl PathSurcharges {
         let annotations = &ingress.metadata.annotations;
         let keys = || annotations.iter().flatten().map(|(key, _)| key);
         Self {
-            has_foreign_annotation: keys().any(|key| foreign::is_foreign(key)),
+            is_annotated: (annotations.iter().flatten()).any(|(key, value)| {
+                foreign::is_foreign(key) || foreign::is_guessed_guard(key, value)
+            }),
             enables_regexes: keys()
                 .filter_map(|key| key.strip_prefix(NGINX))
                 .any(|name| matches!(name, "use-regex" | "rewrite-target")),
@@ -140,7 +143,7 @@ impl PathSurcharges {
     }
 
     fn for_path(&self, path: &str) -> usize {
-        if !self.has_foreign_annotation {
+        if !self.is_annotated {
             0
         } else if (self.enables_regexes && !is_literal(path)) || looks_like_regex(path) {
             ANNOTATED_PATH_COST + REGEX_COST
