@@ -66,6 +66,14 @@ certificate
 eventually 30 get -f https://www.shop.test/
 ok "an Ingress without a class is served over HTTPS, and a new certificate is used at once"
 
+k create ingress bare --rule='bare.shop.test/*=web:80,tls'
+eventually 30 gives 308 code http://bare.shop.test/
+is "$(code -H 'X-Forwarded-Proto: https' http://bare.shop.test/) $(code http://bare.shop.test/.well-known/acme-challenge/x)" '200 200'
+k annotate ingress bare ingress.caravel.io/ssl-redirect=false
+eventually 30 gives 200 code http://bare.shop.test/
+k delete ingress bare
+ok "a host under tls is redirected without a Secret too, unless it opts out"
+
 event IngressPortUnavailable 'not served on port 80'
 shows Forbidden kubectl get --raw /caravel/v1/ingress-certificates
 kubectl create namespace "$NS-other"

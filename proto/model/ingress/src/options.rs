@@ -50,14 +50,14 @@ const MAX_SHARED_WITH: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Redirects HTTP to HTTPS where the host has a certificate.
+    /// Redirects HTTP to HTTPS where the host is under `tls`.
     pub ssl_redirect: bool,
     /// The size limit of a request body, in bytes.
     pub max_body: u64,
     /// The idle timeout for a backend, and for a client in the middle of a body.
     pub timeout: Duration,
     pub access_log: bool,
-    /// Redirects HTTP to HTTPS even without a certificate.
+    /// Redirects HTTP to HTTPS even where the host is not under `tls`.
     pub force_ssl_redirect: bool,
     /// Whether the Ingress is *closed*: it has a guard that the proxy cannot enforce, so every
     /// request gets 403.

@@ -67,6 +67,8 @@ pub struct Rules {
     pub(crate) guarded: Vec<Guarded>,
     /// The hosts on which this Ingress makes ingress-nginx treat all paths as regular expressions.
     pub(crate) regex_hosts: Vec<Arc<str>>,
+    /// The sorted hosts that the Ingress serves and that `tls` covers, with or without a Secret.
+    pub(crate) tls_hosts: Vec<Arc<str>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -162,6 +164,7 @@ impl Rules {
                 problems: Vec::new(),
                 guarded: Vec::new(),
                 regex_hosts: Vec::new(),
+                tls_hosts: Vec::new(),
             },
             ranks: claims::ranks(ingress),
             backends: HashMap::new(),
@@ -204,6 +207,7 @@ impl Rules {
         compiler.add_aliases(&aliases, &claims::alias_ranks(ingress));
         compiler.add_left_out_items(ingress, &options, Some(spec_rules.len()));
         // All hosts of rules and aliases are now known.
+        compiler.add_tls_hosts(spec);
         compiler.add_defaults_and_certificates(default_index, &certificates(spec), &aliases);
         Some(compiler.compiled)
     }

@@ -23,6 +23,7 @@ mod patterns;
 mod ranks;
 mod route;
 mod shortcut;
+mod tls;
 
 use std::sync::Arc;
 

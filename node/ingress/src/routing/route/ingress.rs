@@ -23,13 +23,14 @@ pub(crate) fn find<'a>(
     let rule = routes.table.find(request.host, path).ok_or(NOT_FOUND)?;
     let (owner, options) = (&*rule.backend.ingress, &*rule.backend.options);
     let evades_guard = may_evade_guard(routes, &rule, request, interpretations);
+    // A CA fetches its challenges over HTTP. Browsers must not be asked for a password there, and a
+    // CA follows the redirect.
+    let may_be_challenge = path.starts_with(acme::PATH) && options.users().is_none();
     let mut route = Route {
         owner,
         path: rule.path(),
         options,
-        requires_https: !request.is_tls
-            && wants_https(routes, rule.backend, request)
-            && !path.starts_with(acme::PATH),
+        requires_https: !request.is_tls && !may_be_challenge && wants_https(routes, &rule, request),
         refusal: match rule.refusal {
             Some(why) => Some(refused(why)),
             None if evades_guard => Some(FORBIDDEN),
@@ -100,14 +101,17 @@ fn may_evade_guard(
     })
 }
 
-/// Whether the annotations ask for a redirect of this plain HTTP request to HTTPS.
-fn wants_https(routes: &Routes, backend: &Backend, request: &Variables<'_>) -> bool {
-    // `claims_https` is true if a load balancer in front says that it has terminated TLS.
-    if backend.options.force_ssl_redirect && !headers::claims_https(request.head) {
+/// Whether this plain HTTP request is redirected to HTTPS.
+fn wants_https(routes: &Routes, rule: &rules::Route<'_>, request: &Variables<'_>) -> bool {
+    let (options, namespace) = (&rule.backend.options, &rule.backend.ingress.namespace);
+    if options.ssl_redirect && routes.table.has_secret(namespace, request.host) {
         return true;
     }
-    let namespace = &backend.ingress.namespace;
-    backend.options.ssl_redirect && routes.table.has_secret(namespace, request.host)
+    let asks_for_https =
+        options.force_ssl_redirect || (options.ssl_redirect && rule.is_under_tls(request.host));
+    // Without a Secret, a load balancer in front may hold the certificate. It then says that it has
+    // terminated TLS, and a redirect would loop.
+    asks_for_https && !headers::claims_https(request.head)
 }
 
 /// Returns another rule's backend, if an nginx snippet in an annotation rewrites the path to that

@@ -9,11 +9,14 @@
 //! The host `ANY` stands for rules without a host.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
+use k8s_openapi::api::networking::v1::{Ingress, IngressRule, IngressSpec};
 
 use super::left_out::Entries;
-use super::{ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port, WITHOUT_DEFAULT_BACKEND};
+use super::{
+    ANY, Backend, Compiler, Item, Kind, NO_SERVICE, Port, WITHOUT_DEFAULT_BACKEND, wildcard_of,
+};
 use crate::options::Options;
 use crate::options::aliases::Alias;
 use crate::tenancy::claims::{Claim, Rank};
@@ -31,6 +34,32 @@ impl<'a> Compiler<'a> {
             self.ranks.entry(Claim::Host(name)).or_insert(rank);
             self.add_without_service(name, Kind::Alias(alias.clone().into()));
         }
+    }
+
+    /// Records the hosts that both a rule and `tls` cover. Either may cover a host by its name, by
+    /// its wildcard, or by naming no host.
+    pub(super) fn add_tls_hosts(&mut self, spec: &IngressSpec) {
+        let mut listed = BTreeSet::new();
+        for entry in spec.tls.iter().flatten() {
+            let hosts = entry.hosts.as_deref().unwrap_or_default();
+            listed.extend(hosts.iter().map(String::as_str));
+            listed.extend(hosts.is_empty().then_some(ANY));
+        }
+        let served: BTreeSet<&str> = self.hosts.keys().copied().collect();
+        let covers = |hosts: &BTreeSet<&str>, name: &str| {
+            hosts.contains(name)
+                || hosts.contains(ANY)
+                || wildcard_of(name).is_some_and(|wildcard| hosts.contains(wildcard.as_str()))
+        };
+        let covered = served
+            .union(&listed)
+            .filter(|name| covers(&served, name) && covers(&listed, name));
+        let shared = |name: &&str| match self.hosts.get(*name) {
+            Some((host, _)) => host.clone(),
+            None => Arc::from(*name),
+        };
+        self.compiled.tls_hosts = covered.map(shared).collect();
+        self.compiled.tls_hosts.shrink_to_fit();
     }
 
     /// Adds a catch-all to each host of `spec_rules` that needs one:

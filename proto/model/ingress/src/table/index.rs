@@ -53,6 +53,8 @@ pub(super) enum Slot<'a> {
     WithPatterns(Scope<'a>),
     /// Lists the Ingresses that make ingress-nginx treat every path as a regular expression.
     WithRegexHost(Scope<'a>),
+    /// Lists the Ingresses that have the host under `tls`.
+    WithTls(Scope<'a>),
     /// Lists the Ingresses with guarded paths.
     WithGuardedPaths(Scope<'a>),
     /// Lists the Ingresses with a host-wide guard that the proxy cannot enforce.
@@ -255,6 +257,11 @@ fn entries(ingress: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     }
     for host in &ingress.regex_hosts {
         list_entries.insert(Slot::WithRegexHost(scope(host)).into(), by_age);
+    }
+    if !ingress.items.is_empty() {
+        for host in &ingress.tls_hosts {
+            list_entries.insert(Slot::WithTls(scope(host)).into(), by_age);
+        }
     }
     if ingress.has_guards() && !ingress.items.is_empty() {
         list_entries.insert(Slot::WithAnyGuard(namespace).into(), by_age);

@@ -166,6 +166,47 @@ fn a_wildcard_certificate_is_not_used_for_hosts_of_other_namespaces() {
 }
 
 #[test]
+fn a_host_is_under_tls_without_a_secret() {
+    let rule = |host, path| [host, "Prefix", path, "web"];
+    let tls = |hosts: &[&str]| json!({"tls": [{"hosts": hosts}]});
+    let table = Table::build([
+        &ingress(
+            "a",
+            1,
+            &[rule("a.test", "/"), rule("plain.test", "/")],
+            tls(&["a.test"]),
+        ),
+        &ingress("a", 2, &[rule("a.test", "/admin")], json!({})),
+        &ingress("a", 3, &[rule("*.wild", "/")], tls(&["x.wild"])),
+        &ingress("a", 4, &[rule("x.all", "/")], tls(&["*.all"])),
+        &ingress(
+            "a",
+            5,
+            &[rule("unnamed.test", "/"), rule("", "/tls")],
+            tls(&[]),
+        ),
+        &ingress("a", 6, &[rule("", "/plain")], tls(&["listed.other"])),
+        // Another namespace cannot redirect a host that it does not own.
+        &ingress("b", 7, &[rule("plain.test", "/b")], tls(&["plain.test"])),
+    ]);
+    for (host, path, expected) in [
+        ("a.test", "/", true),
+        ("a.test", "/admin", true),
+        ("plain.test", "/", false),
+        ("x.wild", "/", true),
+        ("y.wild", "/", false),
+        ("x.all", "/", true),
+        ("unnamed.test", "/", true),
+        ("192.0.2.1", "/tls", true),
+        ("192.0.2.1", "/plain", false),
+        ("listed.other", "/plain", true),
+    ] {
+        let route = table.find(host, path).unwrap();
+        assert_eq!(route.is_under_tls(host), expected, "{host}{path}");
+    }
+}
+
+#[test]
 fn a_rule_whose_path_is_too_long_is_rejected() {
     let (longest, too_long) = ("/a".repeat(MAX_PATH / 2), "/a".repeat(MAX_PATH));
     let rules = [
