@@ -1,6 +1,6 @@
 //! Streams to a node what it needs to enforce NetworkPolicies: the policies, the labels of
-//! namespaces, and the labels, IP and named ports of pods. With this stream, a node needs no
-//! permission to watch other nodes' pods.
+//! namespaces, whether the Ingress proxy stands in for Traefik, and the labels, IP and named ports
+//! of pods. With this stream, a node needs no permission to watch other nodes' pods.
 //!
 //! The stream has one JSON line for each object or change. A `Synced(revision)` line says that all
 //! changes up to that revision have been sent, and also serves as the heartbeat.
@@ -21,7 +21,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, select_all};
 use http::Response;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::networking::v1::{IngressClass, NetworkPolicy};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,6 +41,7 @@ const MIN_LIFETIME_SECONDS: u64 = 1800;
 enum Source {
     Policies,
     Namespaces,
+    Classes,
     /// All pods, but only the changes that matter to policies: those of labels, IPs and named
     /// ports.
     Peers,
@@ -108,6 +109,8 @@ impl Handler for PolicyFeed {
                 Namespace::resource_type().prefix(None),
                 unfiltered(),
             ));
+            let classes = IngressClass::resource_type().prefix(None);
+            sources.push((Source::Classes, classes, unfiltered()));
             // A pod's event passes the filter if it produces a line. The string names the filter.
             let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
             sources.push((
@@ -224,6 +227,7 @@ impl Stream {
                 lines::of_event::<NetworkPolicy>(event)
             }
             Source::Namespaces => lines::of_event::<Namespace>(event),
+            Source::Classes => lines::of_event::<IngressClass>(event),
             Source::Peers => lines::of_event::<Pod>(event),
             Source::OwnPods => None,
         };

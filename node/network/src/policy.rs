@@ -9,6 +9,7 @@ mod enforcer;
 mod filter;
 mod matches;
 mod members;
+mod proxy;
 mod sets;
 mod state;
 mod table;
@@ -21,12 +22,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use caravel_net::Cidrs;
-use caravel_pod::policy_feed::Peer;
+use caravel_pod::policy_feed::{CLASS_PREFIX, Peer, SERVES_TRAEFIK};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 pub use enforcer::Enforcer;
+pub use proxy::IngressProxy;
 
 /// The name of the tables, in the families `ip`, `ip6` and `bridge`.
 pub(crate) const TABLE: &str = "caravel-policy";
@@ -37,10 +39,21 @@ pub(crate) const TABLE: &str = "caravel-policy";
 #[derive(Clone, Debug, Default)]
 pub struct ClusterObjects {
     pub policies: OrdMap<String, Arc<NetworkPolicy>>,
-    /// The labels of each namespace.
+    /// The labels of each namespace. Entries whose keys start with [`CLASS_PREFIX`] stand for
+    /// IngressClasses, and have no pods.
     pub namespaces: OrdMap<String, Arc<BTreeMap<String, String>>>,
     /// A [`Peer`] has the parts of a pod that a policy can match.
     pub pods: OrdMap<String, Arc<Peer>>,
+}
+
+impl ClusterObjects {
+    /// Whether the built-in proxy serves the class `traefik`. A class of that name decides, and
+    /// without one the built-in class does.
+    fn serves_traefik(&self) -> bool {
+        let class = |name: &str| self.namespaces.get(&format!("{CLASS_PREFIX}{name}"));
+        let deciding = class("traefik").or_else(|| class("caravel"));
+        deciding.is_some_and(|labels| labels.contains_key(SERVES_TRAEFIK))
+    }
 }
 
 /// Returns the key range of a namespace's objects. `0` is the character after `/`.
@@ -82,6 +95,7 @@ pub struct LocalNode {
     /// The source addresses that host processes on other nodes use when they connect to this node's
     /// pods.
     pub nodes: Arc<BTreeSet<IpAddr>>,
+    pub proxy: IngressProxy,
 }
 
 impl LocalNode {

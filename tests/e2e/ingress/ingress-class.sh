@@ -68,12 +68,20 @@ port=$(kubectl get service web --output 'jsonpath={.spec.ports[0].nodePort}')
 lab exec server-1 -- sh -c 'echo 255 > /proc/sys/net/ipv4/ip_default_ttl'
 eventually 30 get "$near:$port" --fail
 admit another
-eventually 60 shows 'timed out' get "$near" --max-time 1
+own=$(address node-1)
+for node in "$near" "$own"; do eventually 60 shows 'timed out' get "$node" --max-time 1; done
+# Probes and the API server's connections pass, also where the host's default TTL is the proxy's.
+lab exec node-1 -- sh -c 'echo 255 > /proc/sys/net/ipv4/ip_default_ttl'
+kubectl get --raw /api/v1/namespaces/default/pods/web/proxy/cgi-bin/who > /dev/null
+admit traefik
+for node in "$near" "$own"; do eventually 60 gives "$client http " get "$node"; done
+setting serve-traefik-class=false
+eventually 60 shows 'timed out' get "$own" --max-time 1
 admit caravel-ingress
 eventually 60 shows 'ttl 254' lab exec node-1 -- nft list table ip caravel-policy
-for node in "$near" "$far"; do eventually 60 gives "$client http " get "$node"; done
-for node in "$near" "$(address node-1)"; do shows 'timed out' get "$node:$port" --max-time 1; done
-ok "a policy admits the proxies of other nodes, and not the clients of a node port"
+for node in "$near" "$far" "$own"; do eventually 60 gives "$client http " get "$node"; done
+for node in "$near" "$own"; do shows 'timed out' get "$node:$port" --max-time 1; done
+ok "a policy blocks or admits the proxies of all nodes, and does not admit the clients of a node port"
 
 kubectl delete ingressclass nginx > /dev/null
 eventually 60 gives '' kubectl get ingress web --output 'jsonpath={.status.loadBalancer.ingress}'

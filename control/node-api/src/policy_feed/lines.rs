@@ -4,11 +4,12 @@
 use bytes::Bytes;
 use caravel_api::{Key, Kind};
 use caravel_apiserver::extra::offload;
-use caravel_pod::policy_feed::{Peer, Update};
+use caravel_ingress_rules::{CLASS, TRAEFIK, has_our_controller, stands_in_for};
+use caravel_pod::policy_feed::{CLASS_PREFIX, Peer, SERVES_TRAEFIK, Update};
 use caravel_store::{Entry, Event, EventKind, Snapshot, View};
 use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::networking::v1::{IngressClass, NetworkPolicy};
 use std::collections::VecDeque;
 use std::marker::PhantomData;
 use std::ops::Bound;
@@ -49,6 +50,29 @@ impl Reported for Namespace {
     fn removal(entry: &Entry) -> Update {
         Update::Namespace(entry.meta.name.clone(), None)
     }
+}
+
+/// The classes decide whether a policy that admits Traefik's pods admits the built-in proxy.
+impl Reported for IngressClass {
+    fn upsert(entry: &Entry) -> Option<Update> {
+        let class = || caravel_codec::from_slice::<Self>(&entry.json).ok();
+        let serves_traefik = match entry.meta.name.as_str() {
+            TRAEFIK => class().is_some_and(|class| has_our_controller(&class)),
+            CLASS => class().is_some_and(|class| stands_in_for(&class, TRAEFIK)),
+            _ => return None,
+        };
+        let label = serves_traefik.then(|| (SERVES_TRAEFIK.to_owned(), "true".to_owned()));
+        let labels = label.into_iter().collect();
+        Some(Update::Namespace(class_key(entry), Some(labels)))
+    }
+
+    fn removal(entry: &Entry) -> Update {
+        Update::Namespace(class_key(entry), None)
+    }
+}
+
+fn class_key(entry: &Entry) -> String {
+    format!("{CLASS_PREFIX}{}", entry.meta.name)
 }
 
 impl Reported for Pod {
@@ -130,6 +154,7 @@ impl Initial {
         let kinds = [
             snapshot.view::<Lines<NetworkPolicy>>().by_key.clone(),
             snapshot.view::<Lines<Namespace>>().by_key.clone(),
+            snapshot.view::<Lines<IngressClass>>().by_key.clone(),
             snapshot.view::<Lines<Pod>>().by_key.clone(),
         ];
         Self {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use caravel_cni::Attachments;
 use caravel_host::spawn_blocking;
-use caravel_network::policy::{ClusterObjects, Enforcer, LocalNode};
+use caravel_network::policy::{ClusterObjects, Enforcer, IngressProxy, LocalNode};
 use caravel_network::services::Nft;
 use caravel_network::{Attached, FirewallError, Monitor};
 use caravel_node_state::events::Events;
@@ -188,6 +188,11 @@ impl PolicyRules {
             api: self.settings.api_for_pods,
             api_service_addresses: Vec::new(),
             nodes: self.next_hops.borrow().clone(),
+            proxy: IngressProxy {
+                user: caravel_privileges::Service::Ingress.user(),
+                node_ips: self.settings.node_ips().collect(),
+                cluster_cidr: cluster,
+            },
         };
         // Without policies there are no rules, so the pods do not matter.
         if !has_policies {

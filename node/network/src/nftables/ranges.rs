@@ -72,6 +72,11 @@ impl Ranges {
         (self.0.iter()).any(|(from, to)| (*from..=*to).contains(&value))
     }
 
+    /// Whether every value from `first` to `last` is included.
+    pub fn covers(&self, first: u128, last: u128) -> bool {
+        (self.0.iter()).any(|(from, to)| *from <= first && last <= *to)
+    }
+
     /// Formats the ranges as the right side of an nftables match. Returns `None` if there are none.
     pub fn expression(&self, show: impl Fn(u128) -> String) -> Option<String> {
         let show_range = |(from, to): &(u128, u128)| match from == to {

@@ -3,8 +3,8 @@
 //!
 //! A verdict map sends a pod's packets to the pod's chain. That chain jumps to one chain for each
 //! policy that selects the pod, and drops any packet that no policy accepted. The filter runs after
-//! the Services' DNAT and before masquerading. Packets that the node itself sends, such as probes,
-//! are not filtered.
+//! the Services' DNAT and before masquerading. Of the packets that the node itself sends, only those
+//! of its Ingress proxy are filtered.
 //!
 //! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules,
 //! so that one namespace cannot slow the node down for the others.

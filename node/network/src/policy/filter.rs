@@ -20,6 +20,8 @@ use super::table::{Change, Table};
 use super::{ClusterObjects, LocalNode};
 use crate::nftables::syntax::Syntax as _;
 
+const ESTABLISHED: &str = "ct state established,related accept";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Filter {
     pub family: Family,
@@ -144,6 +146,7 @@ impl Filter {
             }
         }
         add_base_chains(&mut base, &isolated, self.family);
+        add_proxy_chain(&mut base, local_node, self.family);
         // The rules that allow other nodes' Ingress proxies match the set `nodes`.
         let nodes = local_node.nodes.iter().filter(|ip| self.family.has(**ip));
         base.add_set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
@@ -165,20 +168,31 @@ fn add_base_chains(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, 
         table.add_set(&map, &format!("{} : verdict", family.addr()), elements);
     }
     let protocol = family.ip();
-    let established = "ct state established,related accept";
     let egress = format!("{protocol} saddr vmap @egress-pods");
     // An isolated pod still needs neighbour discovery to find its gateway.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     if family == Family::V4 {
-        table.add_base_chain("to-node", "input priority -20", &[established, &egress]);
+        table.add_base_chain("to-node", "input priority -20", &[ESTABLISHED, &egress]);
     } else {
         table.add_base_chain(
             "to-node",
             "input priority -20",
-            &[discovery, established, &egress],
+            &[discovery, ESTABLISHED, &egress],
         );
     }
-    table.add_base_chain("from-pod", "forward priority -20", &[established, &egress]);
+    table.add_base_chain("from-pod", "forward priority -20", &[ESTABLISHED, &egress]);
     let ingress = format!("{protocol} daddr vmap @ingress-pods");
-    table.add_base_chain("to-pod", "forward priority -19", &[established, &ingress]);
+    table.add_base_chain("to-pod", "forward priority -19", &[ESTABLISHED, &ingress]);
+}
+
+/// Adds the base chain that sends the packets of this node's Ingress proxy to the pods' chains.
+/// Like the forwarded packets of other proxies, they are filtered after the Services' DNAT.
+fn add_proxy_chain(table: &mut Table, local_node: &LocalNode, family: Family) {
+    let (sender, protocol) = (local_node.proxy.sender(family), family.ip());
+    let ingress = format!("{sender}{protocol} daddr vmap @ingress-pods");
+    table.add_base_chain(
+        "from-proxy",
+        "output priority -19",
+        &[ESTABLISHED, &ingress],
+    );
 }

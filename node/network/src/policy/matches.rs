@@ -231,24 +231,20 @@ impl<'a> Builder<'a> {
         self.add_set(name, members)
     }
 
-    /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them.
-    /// Policies select the proxy as if it were a pod, by a fixed namespace and label.
-    ///
-    /// The proxy is recognized by a node's source address and the maximum TTL. The address alone is
-    /// not enough: packets that a node only forwards can have it too, but have a lower TTL.
-    pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
-        let (key, value) = ingress_identity::LABEL;
-        let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
+    /// Returns the matches for the Ingress proxies that `peers` admit. Policies select the proxy as
+    /// if it were a pod, by a fixed namespace and labels.
+    pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Vec<String> {
+        let label_sets = ingress_identity::label_sets(self.objects.serves_traefik());
         let is_selected = selections(namespace, peers).any(|selection| {
             selection.covers(self.objects, ingress_identity::NAMESPACE)
-                && selection.pods.matches(&labels)
+                && label_sets
+                    .iter()
+                    .any(|labels| selection.pods.matches(labels))
         });
-        // This node has already decremented the TTL.
-        let ttl = ingress_identity::TTL - 1;
-        is_selected.then(|| match self.family {
-            Family::V4 => format!("ip saddr @nodes ip ttl {ttl} "),
-            Family::V6 => format!("ip6 saddr @nodes ip6 hoplimit {ttl} "),
-        })
+        let blocks = ip_blocks(peers, self.family);
+        self.machine
+            .proxy
+            .matches(self.family, is_selected, &blocks)
     }
 
     /// Returns the matches for the node's DNS server and API load balancer, through which pods

@@ -112,10 +112,12 @@ impl State {
             .chain(old_machine.pods_differing_from(machine));
         changed.extend(changed_pods.map(|pod| pod.namespace.clone()));
         // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend
-        // on the labels of `kube-system` and on these addresses. Every namespace may have such
-        // rules.
+        // on the labels of `kube-system`, the IngressClasses and these addresses. Every namespace
+        // may have such rules.
         let affects_all = old_objects.namespaces.get("kube-system")
             != objects.namespaces.get("kube-system")
+            || old_objects.serves_traefik() != objects.serves_traefik()
+            || old_machine.proxy != machine.proxy
             || old_machine.dns != machine.dns
             || old_machine.api != machine.api
             || old_machine.api_service_addresses != machine.api_service_addresses;

@@ -78,6 +78,11 @@ fn cluster(spec: Value) -> (ClusterObjects, LocalNode) {
         api: "10.43.0.10:6444".parse().unwrap(),
         api_service_addresses: vec!["192.0.2.1:6443".parse().unwrap()],
         nodes: Arc::new(["192.0.2.2".parse().unwrap()].into()),
+        proxy: IngressProxy {
+            user: Some(7),
+            node_ips: vec!["192.0.2.9".parse().unwrap()],
+            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+        },
     };
     (objects, local_node)
 }
@@ -145,7 +150,8 @@ fn rules_allow_their_peers_and_ports() {
     // brackets show the elements of a named set.
     //
     // - The built-in Ingress proxy is not a pod. It sends from a node's address with the TTL 255,
-    //   which the receiving node has lowered to 254.
+    //   which the receiving node has lowered to 254. This node's own proxy is the user 7, and its
+    //   node has the IP 192.0.2.9. A block with all pods, 10.42.0.0/16, admits every proxy.
     // - The node's DNS server and its load balancer for the API (port 6444) are at 10.43.0.10.
     // - The named port `http` is 8002 in the pods `db`, and 8003 in the pods `web`.
     #[rustfmt::skip] // a table
@@ -156,11 +162,13 @@ fn rules_allow_their_peers_and_ports() {
         ("ingress", json!([{"from": [{"namespaceSelector": b}]}]), &["ip saddr [10.42.0.3, 10.42.1.3] accept"]),
         ("ingress", json!([{"from": [{"namespaceSelector": b, "podSelector": web}]}]), &["ip saddr [10.42.1.3] accept"]),
         ("ingress", json!([{"from": [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"app.kubernetes.io/name": "caravel-ingress"}}}]}]),
-            &["ip saddr [] accept", "ip saddr [192.0.2.2] ip ttl 254 accept"]),
+            &["ip saddr [] accept", "ip saddr [192.0.2.2] ip ttl 254 accept", "meta skuid 7 ip ttl 255 accept"]),
+        ("ingress", json!([{"from": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]), &["ip saddr 192.0.2.0-192.0.2.255 accept", "meta skuid 7 accept"]),
+        ("ingress", json!([{"from": [{"ipBlock": {"cidr": "10.42.0.0/24"}}]}]), &["ip saddr 10.42.0.0-10.42.0.255 accept"]),
         ("ingress", json!([{"from": [{"namespaceSelector": {}, "podSelector": web}]}]), &["ip saddr [10.42.1.2, 10.42.1.3] accept"]),
         ("ingress", json!([{"from": [{"ipBlock": {"cidr": "::/0"}}]}]), &[]),
         ("ingress", json!([{"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}]}]),
-            &["ip saddr { 10.0.0.0-10.0.255.255, 10.2.0.0-10.255.255.255 } accept"]),
+            &["ip saddr { 10.0.0.0-10.0.255.255, 10.2.0.0-10.255.255.255 } accept", "ip saddr [192.0.2.2] ip ttl 254 accept", "meta skuid 7 ip ttl 255 accept"]),
         ("ingress", json!([{"ports": [{"port": 80, "endPort": 90}, {"port": 85}, {"protocol": "UDP"}]}]),
             &["tcp dport 80-90 accept", "udp dport 0-65535 accept"]),
         ("ingress", json!([{"ports": [{"port": "http", "protocol": "UDP"}]}]), &["ip daddr . udp dport [] accept"]),
@@ -182,6 +190,46 @@ fn rules_allow_their_peers_and_ports() {
             .into_keys()
             .filter(|chain| chain.starts_with("pod/"));
         assert_eq!(pods.count(), 1, "only one pod in one direction is isolated");
+    }
+}
+
+#[test]
+fn of_the_nodes_own_packets_only_the_proxys_are_filtered() {
+    let (objects, local_node) = cluster(json!({"policyTypes": ["Ingress"]}));
+    let table = full_table(&compile(&objects, &local_node));
+    let chain = &table.chains["from-proxy"];
+    assert_eq!(chain.hook, Some("output priority -19"));
+    assert_eq!(
+        chain.rules[1..],
+        ["meta skuid 7 ip daddr vmap @ingress-pods"]
+    );
+}
+
+#[test]
+fn the_proxy_has_traefiks_labels_while_it_serves_that_class() {
+    let traefik = json!({"matchLabels": {"app.kubernetes.io/name": "traefik"}});
+    let from = json!([{"namespaceSelector": {}, "podSelector": traefik}]);
+    let (mut objects, local_node) = cluster(json!({"ingress": [{"from": from}]}));
+    let mut state = compile(&objects, &local_node);
+    // Each step writes one IngressClass. Columns: its name, whether it makes the proxy serve
+    // `traefik`, and whether the policy then admits the proxy.
+    for (class, serves, expected) in [
+        ("caravel", false, false),
+        ("caravel", true, true),
+        ("traefik", false, false),
+        ("traefik", true, true),
+    ] {
+        let label = serves.then(|| (SERVES_TRAEFIK.to_owned(), String::new()));
+        let labels = Arc::new(BTreeMap::from_iter(label));
+        (objects.namespaces).insert(format!("{CLASS_PREFIX}{class}"), labels);
+        state.advance(&objects, &local_node);
+        let rules = allowed(&state, "10.42.0.2/ingress").unwrap();
+        let proxy_rules = rules.iter().filter(|rule| rule.contains("ttl")).count();
+        assert_eq!(
+            proxy_rules,
+            if expected { 2 } else { 0 },
+            "{class} {serves}"
+        );
     }
 }
 

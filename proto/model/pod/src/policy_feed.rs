@@ -19,6 +19,12 @@ use crate::status::is_terminal;
 pub const PATH: &str = "/caravel/v1/network-policy";
 /// An idle stream repeats its [`Update::Synced`] this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
+/// An IngressClass is sent as an [`Update::Namespace`] whose key is this prefix and the class's
+/// name. No namespace has such a name. A node skips a namespace without pods, whereas an unknown
+/// kind of line would end its stream.
+pub const CLASS_PREFIX: &str = "ingressclass:";
+/// The label of such a line if the class makes the built-in proxy serve the class `traefik`.
+pub const SERVES_TRAEFIK: &str = "serves-traefik";
 
 /// One line of the stream. In the variants for objects, the first field is the object's key:
 /// `namespace/name`, or a namespace's name. The second field is `None` if the object was removed.
