@@ -76,6 +76,7 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     // Residents are the processes that outlive the daemon, such as the DNS server.
     list.add(network.resident_check());
     list.add(network.service_rules());
+    list.add(network.conntrack_limits());
     list.add(network.links(assembly.stop.clone()));
     list.add(network.peer_probes());
     list.add(network.wireguard_paths());

@@ -35,6 +35,7 @@ use crate::cni::Cni;
 use crate::cni::datapath::DatapathCheck;
 use crate::cni::deletions::Deletions;
 use crate::cni::status::StatusCheck;
+use crate::conntrack::ConntrackLimits;
 use crate::links::LinkSync;
 use crate::links::encryption::paths::PathCheck;
 use crate::links::uplink::{ListInterfaces, UplinkObserver};
@@ -301,6 +302,19 @@ impl Network {
             health: self.inputs.health.clone(),
         };
         Component::restarting("service-rules", inputs, ServiceRules::run).may_block()
+    }
+
+    /// A plugin that implements Services tracks connections itself.
+    pub fn conntrack_limits(&self) -> Option<Component> {
+        if !self.inputs.settings.cni.services {
+            return None;
+        }
+        let inputs = ConntrackLimits {
+            settings: self.inputs.settings.clone(),
+            pods: self.inputs.pods.clone(),
+            events: self.inputs.events.clone(),
+        };
+        Some(Component::restarting("conntrack-limits", inputs, ConntrackLimits::run).auxiliary())
     }
 
     pub fn links(&self, stop: CancellationToken) -> Component {

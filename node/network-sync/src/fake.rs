@@ -20,10 +20,11 @@ use crate::standalone::Standalone;
 
 /// The names of the components that the fake replaces. They configure the kernel if the node has
 /// the setting `pod-network: builtin`.
-pub const REPLACED: [&str; 7] = [
+pub const REPLACED: [&str; 8] = [
     "standalone-network",
     "network-links",
     "service-rules",
+    "conntrack-limits",
     "peer-probes",
     "network-policy-rules",
     "network-readiness",

@@ -19,6 +19,7 @@
 
 mod cni;
 mod components;
+mod conntrack;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
 mod links;

@@ -24,7 +24,7 @@ mod turns;
 mod usage;
 
 pub use catalog::{Catalog, HealthCheck, Inputs};
-pub use dataplane::conntrack::delete_flows_of;
+pub use dataplane::conntrack::{delete_flows_of, limits};
 pub use dataplane::diff::RuleDiff;
 pub use dataplane::nft::Nft;
 pub use dataplane::reset::{Cluster, Connections, OutageOutcome};

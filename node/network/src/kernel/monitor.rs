@@ -107,6 +107,7 @@ impl Monitor {
             let ours = [
                 "caravel",
                 crate::policy::TABLE,
+                crate::services::limits::TABLE,
                 crate::peers::tunnel::LINK,
                 caravel_wireguard::LINK,
             ];

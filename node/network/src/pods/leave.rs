@@ -30,6 +30,7 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
         ("ip", policy),
         ("ip6", policy),
         ("bridge", policy),
+        ("inet", crate::services::limits::TABLE),
         ("inet", caravel_wireguard::LINK),
     ] {
         remove_table(family, table);

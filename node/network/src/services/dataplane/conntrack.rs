@@ -13,6 +13,7 @@
 //!   STATUS, ZONE, COUNTERS, PROTOCOL_INFO
 //! ```
 
+pub mod limits;
 pub(crate) mod udp;
 
 use std::io;
