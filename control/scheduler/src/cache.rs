@@ -10,4 +10,5 @@ pub mod listed;
 pub mod peers;
 pub mod pod;
 pub mod pod_info;
+pub mod policies;
 pub mod resources;

@@ -14,6 +14,7 @@ use crate::cache::budgets::Budgets;
 use crate::cache::cluster::Cluster;
 use crate::cache::deadline::Deadline;
 use crate::cache::pod_info::PodInfo;
+use crate::cache::policies::must_avoid_stock_kubelets;
 use crate::config::Config;
 use crate::devices::Devices;
 use crate::volumes::Volumes;
@@ -163,6 +164,7 @@ impl<'a> Simulation<'a> {
             return Placement::Unknown("its claims cannot be decoded");
         };
         view.volumes = volumes;
+        view.avoids_stock_kubelets = must_avoid_stock_kubelets(&pod, self.objects, &self.cluster);
         let first_node = 0;
         let no_extenders = None;
         let mut pick_first_of_tied = |_count: usize| 0;

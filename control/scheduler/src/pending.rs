@@ -15,6 +15,7 @@ use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::deadline::Deadline;
 use crate::cache::peers;
 use crate::cache::pod::{self, PodView};
+use crate::cache::policies::must_avoid_stock_kubelets;
 use crate::config::Config;
 use crate::decide::Filters;
 use crate::devices::{self, Devices};
@@ -102,6 +103,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
         ));
     }
     let cache = cluster(objects, Deadline::default())?;
+    view.avoids_stock_kubelets = must_avoid_stock_kubelets(pod, objects, &cache);
     let filters = Filters::new(&profile, &view, &cache);
     for node in cache.nodes() {
         // As in the scheduler, pods of equal or higher priority that are nominated for the node

@@ -2,7 +2,8 @@
 //!
 //! Order and weights are those of upstream's default profile
 //! (`pkg/scheduler/apis/config/v1/default_plugins.go`).
-//! `ImageLocality` is absent, because nodes here share images with each other.
+//! `ImageLocality` is absent, because nodes here share images with each other. `NetworkPolicy` is
+//! Caravel's own.
 
 use std::borrow::Cow;
 
@@ -17,6 +18,7 @@ mod dynamic_resources;
 pub mod hint_input;
 mod hints;
 mod inter_pod_affinity;
+mod network_policy;
 mod node_affinity;
 mod node_name;
 mod node_ports;
@@ -134,6 +136,12 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::labels,
         advice: advice::labels,
         ..Plugin::named("NodeAffinity")
+    },
+    Plugin {
+        filter: Some(network_policy::filter),
+        helps: network_policy::helps,
+        advice: network_policy::advice,
+        ..Plugin::named("NetworkPolicy")
     },
     Plugin {
         filter: Some(node_ports::filter),

@@ -39,6 +39,7 @@ use crate::cache::cluster::Cluster;
 use crate::cache::deadline::Deadline;
 use crate::cache::pod::{self, PodView};
 use crate::cache::pod_info::PodInfo;
+use crate::cache::policies::must_avoid_stock_kubelets;
 use crate::config::Config;
 use crate::config::profile::Profile;
 use crate::decide::{ExtenderResult, best, search};
@@ -262,6 +263,7 @@ impl Scheduler {
         self.pod_metrics.begin(name, &profile);
         let mut view = profile.view(&pod, snapshot);
         view.deadline = Deadline::for_attempt();
+        view.avoids_stock_kubelets = must_avoid_stock_kubelets(&pod, snapshot, &self.cluster);
         // A volume that was chosen (*promised*) for another pod is not available.
         let volumes = Volumes::read(&pod, snapshot, &|volume| {
             self.volume_waits.is_promised(volume)

@@ -30,6 +30,8 @@ pub struct NodeView {
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     pub unschedulable: bool,
+    /// Whether the node runs upstream's kubelet instead of Caravel.
+    pub is_stock_kubelet: bool,
     pub allocatable: Amounts,
     pub max_pods: i64,
     pub pods: BTreeMap<Arc<ObjectName>, Arc<PodInfo>>,
@@ -79,6 +81,7 @@ impl NodeView {
             .and_then(|spec| spec.taints.clone())
             .unwrap_or_default();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or(false);
+        self.is_stock_kubelet = !caravel_net::node::is_caravel(node);
         self.allocatable = Amounts::read(resources);
         let pods = resources
             .and_then(|resources| resources.get("pods"))
@@ -92,6 +95,7 @@ impl NodeView {
             && self.labels == other.labels
             && self.taints == other.taints
             && self.unschedulable == other.unschedulable
+            && self.is_stock_kubelet == other.is_stock_kubelet
             && self.allocatable == other.allocatable
             && self.max_pods == other.max_pods
     }

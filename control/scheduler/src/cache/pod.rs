@@ -40,6 +40,9 @@ pub struct PodView {
     pub peer_selector: Option<Selector>,
     /// The requirements of the pod's PersistentVolumeClaims. Filled in for each scheduling attempt.
     pub volumes: Volumes,
+    /// Whether a NetworkPolicy keeps the pod off stock kubelets. Filled in for each scheduling
+    /// attempt.
+    pub avoids_stock_kubelets: bool,
     /// The names of the pod's ResourceClaims, without those that have not been generated yet.
     pub resource_claims: Vec<String>,
     /// The requirements of the pod's ResourceClaims. Filled in for each scheduling attempt.
@@ -86,6 +89,7 @@ impl PodView {
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             spread: SpreadRule::read_all(spec, &labels),
             peer_selector: None,
+            avoids_stock_kubelets: false,
             resource_claims: claims::names(pod).into_iter().map(str::to_owned).collect(),
             devices: Devices::default(),
             volumes: Volumes::default(),

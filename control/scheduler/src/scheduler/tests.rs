@@ -46,6 +46,8 @@ impl Fixture {
     /// - `budget APP ALLOWED`, a PodDisruptionBudget that allows this many disruptions of the pods
     ///   with the label `app=APP`.
     /// - `namespace NAME TEAM`, a Namespace with the label `team`.
+    /// - `policy APP`, a NetworkPolicy for the pods with the label `app=APP`.
+    /// - `setting NAME=VALUE`, the network settings that nodes inherit.
     /// - `delete POD`.
     /// - `= STEPS`, which runs the scheduler and expects these steps, such as `p on a` for a
     ///   binding, or `p waits` for a failed attempt. A bare `=` expects that no pod is attempted.
@@ -79,7 +81,7 @@ impl Fixture {
         }
         let snapshot = self.store.snapshot();
         match keyword {
-            "budget" => {}
+            "budget" | "policy" | "setting" => {}
             "namespace" => self.scheduler.namespaces_changed(&snapshot, self.now),
             "node" => {
                 let node = snapshot
@@ -148,6 +150,12 @@ fn object(keyword: &str, name: &str, argument: &str, yaml: &str) -> Value {
             json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name, "namespace": "ns"},
             "spec": {"selector": {"matchLabels": {"app": name}}}, "status": {"disruptionsAllowed": argument.parse::<i32>().unwrap()}})
         }
+        "policy" => {
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name, "namespace": "ns"},
+            "spec": {"podSelector": {"matchLabels": {"app": name}}}})
+        }
+        "setting" => json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
+            "metadata": {"name": "kubernetes", "annotations": {caravel_rpc::NODE_NETWORK: name}}}),
         _ => panic!("unknown keyword {keyword:?}"),
     };
     let yaml = yaml
@@ -161,7 +169,7 @@ fn object(keyword: &str, name: &str, argument: &str, yaml: &str) -> Value {
     {
         let part = match key.as_str() {
             "labels" | "deletionTimestamp" | "generation" => "metadata",
-            "nominatedNodeName" | "phase" => "status",
+            "nominatedNodeName" | "nodeInfo" | "phase" => "status",
             _ => "spec",
         };
         object[part][key] = value;
@@ -174,6 +182,28 @@ async fn play_each(config: &str, scripts: &str) {
     for script in scripts.trim().split("\n\n") {
         Fixture::new(config).await.play(script).await;
     }
+}
+
+#[tokio::test]
+async fn a_pod_that_a_network_policy_selects_stays_off_stock_kubelets() {
+    let scripts = "
+        node stock 9 nodeInfo: {kubeletVersion: v1.34.3}
+        policy db
+        pod web 1
+        = web on stock
+        pod db1 1 hostNetwork: true
+        = db1 on stock
+        pod db2 1
+        = db2 waits
+        node own 1
+        = db2 on own
+
+        node stock 9 nodeInfo: {kubeletVersion: v1.34.3}
+        policy db
+        setting disable-network-policy=true
+        pod db 1
+        = db on stock";
+    play_each("", scripts).await;
 }
 
 #[tokio::test]
