@@ -1,6 +1,7 @@
 //! `caravel upgrade check`: checks whether a running cluster can be upgraded to this binary's
 //! release, and lists what would change. The check does not modify the cluster.
 
+mod blockers;
 mod changes;
 mod cluster;
 mod discovery;
@@ -42,5 +43,8 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
     general::report(&releases, report);
     discovery::report_removed_apis(&client, &served, report).await?;
     objects::check(&client, &served, &releases, report).await?;
+    if releases.contains(&"0.7.0") {
+        Box::pin(blockers::check(&client, &served, report)).await?;
+    }
     Box::pin(templates::check(&client, &served, report)).await
 }

@@ -24,6 +24,14 @@ impl Served {
             resource_type.plural.to_string(),
         ))
     }
+
+    /// Returns an API version in which the resource is served, `v1` if possible.
+    pub fn api_version(&self, group: &str, plural: &str) -> Option<&str> {
+        let mut all = self.0.iter().filter(|(api_version, served)| {
+            served == plural && kinds::split_api_version(api_version).0 == group
+        });
+        all.next().map(|(api_version, _)| api_version.as_str())
+    }
 }
 
 pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
@@ -93,11 +101,11 @@ pub struct Pages {
 
 impl Pages {
     pub fn of(resource_type: &ResourceType) -> Self {
-        let first = format!(
-            "{}/{}?limit={PAGE}",
-            root(&resource_type.api_version()),
-            resource_type.plural
-        );
+        Self::at(&resource_type.api_version(), &resource_type.plural)
+    }
+
+    pub fn at(api_version: &str, plural: &str) -> Self {
+        let first = format!("{}/{plural}?limit={PAGE}", root(api_version));
         Self {
             next: Some(first.clone()),
             first,

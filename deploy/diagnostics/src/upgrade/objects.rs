@@ -26,10 +26,14 @@ use serde_json::Value;
 const POD_GC_THRESHOLD: usize = 12_500;
 
 pub fn subject(resource_type: &ResourceType, object: &Value) -> String {
+    subject_of(&resource_type.kind, object)
+}
+
+pub fn subject_of(kind: &str, object: &Value) -> String {
     let name = text(object, "/metadata/name");
     match text(object, "/metadata/namespace") {
-        "" => format!("{} {name}", resource_type.kind),
-        namespace => format!("{} {namespace}/{name}", resource_type.kind),
+        "" => format!("{kind} {name}"),
+        namespace => format!("{kind} {namespace}/{name}"),
     }
 }
 

@@ -5,7 +5,7 @@ use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
 
 /// The releases that changed how stored objects behave.
-const RELEASES: &[&str] = &["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+const RELEASES: &[&str] = &["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u32, u32, u32);
@@ -86,6 +86,7 @@ mod tests {
             ("0.3.0", true, true, Some("0.4.0")),
             ("0.4.0", true, true, Some("0.5.0")),
             ("0.5.0", true, true, Some("0.6.0")),
+            ("0.6.0", true, true, Some("0.7.0")),
             (&own, true, true, None),
             ("10.0.0-rc.1", true, false, None),
         ] {

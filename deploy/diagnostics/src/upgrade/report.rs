@@ -10,8 +10,9 @@ use std::fmt::Display;
 
 /// The most findings that are kept for each code. The rest are counted.
 const MAX_PER_CODE: usize = 500;
-/// A message is cut to this many characters, because it may quote a value of any size.
-const MAX_MESSAGE_CHARS: usize = 500;
+/// A message is cut to this many characters, because it may quote a value of any size. A command
+/// that repairs an object must still fit.
+const MAX_MESSAGE_CHARS: usize = 2000;
 const MAX_SUBJECT_WIDTH: usize = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
