@@ -25,7 +25,7 @@ pub mod meta;
 
 pub use decoding::decode::{DecodeError, stored_api_version};
 pub use decoding::fields::{
-    drops_nulls, is_string, replicas, strict_violations, types, unknown_fields,
+    invalid_null, is_string, replicas, strict_violations, types, unknown_fields,
 };
 pub use groups::{
     admissionregistration, aggregation, apps, autoscaling, batch, certificates, coordination, core,

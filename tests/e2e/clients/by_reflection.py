@@ -109,11 +109,13 @@ dry = json.loads(apply(admin, fieldManager="tool", dryRun=True).object)
 assert dry["data"] == {"a": "1"}, dry
 # The definitions of releases up to 0.5.0 lack these fields.
 if "DESCRIPTORS" not in os.environ:
-    misspelt = {"resource": maps, "namespace": NAMESPACE, "name": "by-grpc", "fieldManager": "tool", "dryRun": True,
-                "object": base64.b64encode(json.dumps(wanted | {"date": {}}).encode()).decode()}
-    warnings = list(call(admin, OBJECTS, "ApplyObject", **misspelt).warnings)
-    assert warnings == ['unknown field "date"'], warnings
-    refused(grpc.StatusCode.INVALID_ARGUMENT, admin, OBJECTS, "ApplyObject", strict=True, **misspelt)
+    applied = {"resource": maps, "namespace": NAMESPACE, "name": "by-grpc", "fieldManager": "tool", "dryRun": True}
+    repeated = base64.b64encode(json.dumps(wanted).replace('"a": "1"', '"a": "0", "a": "1"').encode()).decode()
+    warnings = list(call(admin, OBJECTS, "ApplyObject", object=repeated, **applied).warnings)
+    assert warnings == ['line 1: key "a" already set in map'], warnings
+    refused(grpc.StatusCode.INVALID_ARGUMENT, admin, OBJECTS, "ApplyObject", object=repeated, strict=True, **applied)
+    misspelt = base64.b64encode(json.dumps(wanted | {"date": {}}).encode()).decode()
+    refused(grpc.StatusCode.INVALID_ARGUMENT, admin, OBJECTS, "ApplyObject", object=misspelt, **applied)
 gone = refused(grpc.StatusCode.NOT_FOUND, admin, OBJECTS, "GetObject", resource=maps, namespace=NAMESPACE, name="by-grpc")
 assert gone == 'configmaps "by-grpc" not found', gone
 made = json.loads(apply(admin, fieldManager="tool").object)

@@ -1,7 +1,7 @@
 //! Looks up the field types of a resource, in the built-in schema or in the resource's CRD.
 //! `custom::rules` returns the compiled CRD, or `None` for a built-in kind.
 
-use caravel_api::ResourceType;
+use caravel_api::{Path, ResourceType};
 use caravel_schema::strict::Violation;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use caravel_yaml::Step;
@@ -47,7 +47,39 @@ pub fn replicas(resource_type: &ResourceType) -> Option<&Replicas> {
     custom::rules(resource_type)?.replicas()
 }
 
-/// Whether a custom resource has nulls that its schema does not allow.
-pub fn drops_nulls(resource_type: &ResourceType, object: &Value) -> bool {
-    custom::rules(resource_type).is_some_and(|rules| rules.drops_nulls(object))
+/// Returns the path of a null that a custom resource's schema does not allow, among the fields that
+/// a write to `subresource` can change.
+pub fn invalid_null(
+    resource_type: &ResourceType,
+    subresource: &str,
+    object: &Value,
+) -> Option<Path> {
+    let kept = custom::rules(resource_type)?.without_invalid_nulls(object);
+    let has_status = resource_type.subresource("status").is_some();
+    let is_written = |name: &str| match name {
+        "metadata" => false,
+        "status" => !has_status || subresource == "status",
+        _ => subresource != "status",
+    };
+    let mut members = object
+        .as_object()?
+        .iter()
+        .filter(|(name, _)| is_written(name));
+    members.find_map(|(name, value)| first_dropped(value, kept.get(name), Path::new(name.as_str())))
+}
+
+/// The path of the first member of `sent` that `kept` lacks.
+fn first_dropped(sent: &Value, kept: Option<&Value>, path: Path) -> Option<Path> {
+    let Some(kept) = kept else {
+        return Some(path);
+    };
+    match sent {
+        _ if sent == kept => None,
+        Value::Object(members) => members.iter().find_map(|(name, value)| {
+            first_dropped(value, kept.get(name), path.child(name.as_str()))
+        }),
+        Value::Array(items) => (items.iter().enumerate())
+            .find_map(|(index, item)| first_dropped(item, kept.get(index), path.index(index))),
+        _ => None,
+    }
 }

@@ -50,14 +50,8 @@ pub(crate) async fn scale(
             patch::check_options(&writer.options, patch.patch_type)?;
             if patch.patch_type == PatchType::Apply {
                 check_applied(target, &patch.value)?;
-                let is_apply_without_replicas = patch.value["spec"]["replicas"].is_null();
-                check_fields(
-                    context,
-                    &writer,
-                    target,
-                    &patch.value,
-                    is_apply_without_replicas,
-                )?;
+                let is_apply = true;
+                check_fields(context, &writer, target, &patch.value, is_apply)?;
             }
             (writer, Change::Patch(patch))
         }
@@ -65,8 +59,8 @@ pub(crate) async fn scale(
             let writer = writer(pipeline, context, "UpdateOptions")?;
             let scale = decode_body_as_value(context, body, "Scale", "").await?;
             check_value_matches_path(target, "Scale", &scale)?;
-            let is_apply_without_replicas = false;
-            check_fields(context, &writer, target, &scale, is_apply_without_replicas)?;
+            let is_apply = false;
+            check_fields(context, &writer, target, &scale, is_apply)?;
             (writer, Change::Replace(scale))
         }
     };
@@ -237,21 +231,21 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     ))
 }
 
-/// Warns of unknown fields, or refuses them under strict validation.
+/// Warns of unknown fields, or refuses them in an apply and under strict validation.
 ///
 /// A misspelt `replicas` in an apply could remove the count, and so stop every pod. An apply
-/// without `spec.replicas` must therefore have the kind Scale and no unknown fields.
+/// without `spec.replicas` must therefore have the kind Scale.
 fn check_fields(
     context: &RequestContext,
     writer: &Writer<'_>,
     target: &Target,
     sent: &Value,
-    is_apply_without_replicas: bool,
+    is_apply: bool,
 ) -> Result<(), ApiError> {
     // kubectl sends the parent's kind. Only `spec.replicas` is read then, so no schema is checked.
     if sent["kind"] == target.resource_type.kind.as_str() {
         let why = "an applied scale of the parent's kind must have spec.replicas";
-        return if is_apply_without_replicas {
+        return if is_apply && sent["spec"]["replicas"].is_null() {
             Err(ApiError::bad_request(why))
         } else {
             Ok(())
@@ -259,9 +253,7 @@ fn check_fields(
     }
     let unknown = caravel_schema::unknown_fields(sent.to_string().as_bytes(), scale_type());
     let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
-    if !unknown.is_empty()
-        && (is_apply_without_replicas || writer.options.validation == Validation::Strict)
-    {
+    if !unknown.is_empty() && (is_apply || writer.options.validation == Validation::Strict) {
         let why = format!("strict decoding error: {}", unknown.join(", "));
         return Err(ApiError::bad_request(why));
     }

@@ -60,3 +60,19 @@ pub fn parse_body(bytes: &Bytes) -> Value {
     serde_json::from_slice(bytes)
         .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned()))
 }
+
+/// Creates a CRD, and marks it as established, because no controllers run in these tests.
+pub async fn define(api: &Arc<ApiServer>, definition: &Value) {
+    let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let (status, created) = as_admin(api, "POST", path, &definition.to_string()).await;
+    assert_eq!(status, 201, "{created}");
+    let conditions = json!([{"type": "Established", "status": "True"}]);
+    let patch =
+        json!({"status": {"acceptedNames": created["spec"]["names"], "conditions": conditions}});
+    let name = created["metadata"]["name"].as_str().unwrap();
+    let path = format!("merge:{path}/{name}/status");
+    assert_eq!(
+        as_admin(api, "PATCH", &path, &patch.to_string()).await.0,
+        200
+    );
+}

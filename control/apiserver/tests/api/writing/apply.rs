@@ -1,4 +1,4 @@
-//! Tests which server-side applies change the stored object, and which are no-ops.
+//! Tests which server-side applies change the stored object, which are no-ops, and which are refused.
 //!
 //! The path prefix `apply:` selects the content type of a server-side apply.
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 use crate::server::{authority, server};
-use crate::support::ask::{as_admin, with_default_namespace};
+use crate::support::ask::{as_admin, define, with_default_namespace};
 
 const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
 
@@ -91,4 +91,65 @@ async fn a_struct_that_another_manager_owns_remains_when_its_last_field_is_remov
     }
     let error = &stored["status"]["attachError"];
     assert!(error.is_object() && error["message"].is_null(), "{stored}");
+}
+
+#[tokio::test]
+async fn an_apply_that_does_not_fit_the_schema_is_refused_without_strict_validation() {
+    let api = with_default_namespace(server(authority(), None).await).await;
+    let many_duplicates = r#""minReadySeconds":1,"#.repeat(200);
+    // Each case has members that are added to the Deployment's spec or to its container.
+    #[rustfmt::skip]
+    let cases = [
+        (r#""replica":2,"#.to_owned(), "", ".spec.replica: field not declared"),
+        (format!(r#"{many_duplicates}"replica":2,"#), "", ".spec.replica: field not declared"),
+        (String::new(), r#""env":[{"name":"A","value":"1"},{"name":"A","value":"2"}],"#, ".containers[0].env: duplicate"),
+        (String::new(), r#""volumeDevices":[{"name":"a"}],"#, "omits its key"),
+    ];
+    for (in_spec, in_container, expected) in cases {
+        let body = format!(
+            r#"{{"apiVersion":"apps/v1","kind":"Deployment","spec":{{{in_spec}"template":{{"spec":{{"containers":[{{{in_container}"name":"a"}}]}}}}}}}}"#
+        );
+        for validation in ["Warn", "Ignore"] {
+            let path = format!("apply:{WEB}?fieldManager=m&fieldValidation={validation}");
+            let (status, response) = as_admin(&api, "PATCH", &path, &body).await;
+            let message = response["message"].as_str().unwrap_or_default();
+            assert!(status == 400 && message.contains(expected), "{response}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_applied_null_is_refused_where_a_custom_resource_would_lose_it() {
+    let api = server(authority(), None).await;
+    let text = json!({"type": "string"});
+    let fields = json!({"type": "object", "properties": {
+        "plain": text, "nullable": {"type": "string", "nullable": true},
+        "map": {"type": "object", "additionalProperties": text},
+    }});
+    let schema = json!({"type": "object", "properties": {"spec": fields, "status": fields}});
+    let version = json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema}});
+    let definition = json!({"metadata": {"name": "ships.a.test"}, "spec": {
+        "group": "a.test", "scope": "Cluster", "names": {"plural": "ships", "kind": "Ship"}, "versions": [version],
+    }});
+    define(&api, &definition).await;
+    // The steps run in order.
+    for (subresource, part, members, expected) in [
+        ("", "spec", json!({"plain": null}), 422),
+        (
+            "",
+            "spec",
+            json!({"nullable": null, "map": {"a": "b"}}),
+            201,
+        ),
+        ("", "spec", json!({"map": {"c": null}}), 422),
+        // These two writes cannot change the part that has the null.
+        ("", "status", json!({"plain": null}), 200),
+        ("/status", "spec", json!({"plain": null}), 200),
+        ("/status", "status", json!({"plain": null}), 422),
+    ] {
+        let ship = json!({"apiVersion": "a.test/v1", "kind": "Ship", "metadata": {"creationTimestamp": null}, part: members});
+        let path = format!("apply:/apis/a.test/v1/ships/a{subresource}?fieldManager=m");
+        let (status, response) = as_admin(&api, "PATCH", &path, &ship.to_string()).await;
+        assert_eq!(status, expected, "{subresource} {ship}: {response}");
+    }
 }

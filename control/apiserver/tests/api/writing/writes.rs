@@ -335,7 +335,7 @@ async fn a_review_cannot_be_returned_as_a_table() {
 }
 
 #[tokio::test]
-async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fields() {
+async fn strict_validation_names_duplicate_yaml_keys() {
     let api = server().await;
     let valid_lines = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
     let post = format!("yaml:{CORE}/configmaps?dryRun=All");
@@ -352,12 +352,6 @@ async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fiel
             &apply,
             "data:\n  k: a\n  k: b",
             "line 6: key \"k\" already set in map",
-        ),
-        (
-            "PATCH",
-            &apply,
-            "colour: red",
-            ".colour: field not declared in schema",
         ),
     ] {
         let body = format!("{valid_lines}{faulty_lines}");

@@ -1,6 +1,6 @@
 //! Server-side apply, which changes an object or creates it.
 
-use caravel_api::{ApiError, ResourceType};
+use caravel_api::{ApiError, FieldError, FieldErrors};
 use caravel_registry::ownership;
 use caravel_schema::managed::{self, ApplyError};
 use caravel_schema::strict::Violation;
@@ -24,17 +24,15 @@ pub(super) async fn apply(
 ) -> Result<Response<Body>, ApiError> {
     let resource_type = &target.resource_type;
     check_applied(&patch.value, target)?;
-    // Kubernetes always refuses unknown and duplicate fields in an apply. Earlier releases of
-    // Caravel accepted such fields, so Caravel refuses them only under strict validation. Otherwise
-    // it warns about them, even with `fieldValidation=Ignore`.
-    let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
-    if writer.options.validation == Validation::Strict && !unknown.is_empty() {
-        return Err(undeclared_fields_error(target, &unknown));
-    }
+    let warnings = check_fields(target, patch, writer.options.validation)?;
     // Convert to the kind's main API version, in which managedFields are recorded. A manager that
     // applies in an older version then owns the same fields under their current names.
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if let Some(path) = managed::ambiguous_list(applied, caravel_registry::types(resource_type)) {
+        let why = format!("{path}: duplicate entries for a key, or an item that omits its key");
+        return Err(untyped_error(target, &why));
+    }
 
     // An apply that creates the object also needs the permission `create`.
     let authorize =
@@ -63,30 +61,38 @@ pub(super) async fn apply(
         Ok((object, Origin::Tracked))
     };
     let done = writer.write(request, &mut edit).await?;
-    let mut warnings: Vec<_> = unknown.iter().map(ToString::to_string).collect();
-    warnings.extend(compatibility_warning(resource_type, applied));
     respond_to_write(context, target, done, warnings)
 }
 
-/// Returns a warning if Kubernetes would refuse the applied configuration. Caravel accepts it,
-/// because earlier releases did.
-fn compatibility_warning(resource_type: &ResourceType, applied: &Value) -> Option<String> {
-    let problem = match managed::ambiguous_list(applied, caravel_registry::types(resource_type)) {
-        Some(path) => format!("{path}: an item lacks its key or repeats another's"),
-        None if caravel_registry::drops_nulls(resource_type, applied) => {
-            "a field that is not nullable is null, and was ignored".to_owned()
-        }
-        None => return None,
+/// Refuses unknown fields at every level of validation, as Kubernetes does. Duplicate fields are
+/// refused only under strict validation, and are otherwise returned as warnings.
+fn check_fields(
+    target: &Target,
+    patch: &Patch,
+    validation: Validation,
+) -> Result<Vec<String>, ApiError> {
+    let violations = caravel_registry::strict_violations(&target.version, &patch.bytes);
+    if violations.is_empty() {
+        return Ok(Vec::new());
+    }
+    let refused = if validation == Validation::Strict {
+        &violations
+    } else {
+        // The list has a limit, so duplicates could hide an unknown field. The parsed value has none.
+        &caravel_registry::strict_violations(&target.version, patch.value.to_string().as_bytes())
     };
-    Some(format!("{problem}; Kubernetes refuses this in an apply"))
-}
-
-/// The error for unknown fields in an applied configuration, with the message of Kubernetes' field manager.
-fn undeclared_fields_error(target: &Target, unknown: &[Violation]) -> ApiError {
-    let fields = unknown.iter().map(|violation| match violation {
+    if refused.is_empty() {
+        return Ok(violations.iter().map(ToString::to_string).collect());
+    }
+    let fields = refused.iter().map(|violation| match violation {
         Violation::Unknown(path) => format!(".{path}: field not declared in schema"),
         Violation::Duplicate(_) => violation.to_string(),
     });
+    Err(untyped_error(target, &Vec::from_iter(fields).join(", ")))
+}
+
+/// The error of Kubernetes' field manager for an applied configuration that does not fit its schema.
+fn untyped_error(target: &Target, why: &str) -> ApiError {
     let Target {
         version,
         namespace,
@@ -94,11 +100,8 @@ fn undeclared_fields_error(target: &Target, unknown: &[Violation]) -> ApiError {
         ..
     } = target;
     ApiError::bad_request(format!(
-        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {}",
-        version.group,
-        version.version,
-        version.kind,
-        fields.collect::<Vec<_>>().join(", ")
+        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {why}",
+        version.group, version.version, version.kind,
     ))
 }
 
@@ -113,7 +116,20 @@ fn merged(
     let api_version = target.resource_type.api_version();
     let manager = writer.manager(target, &api_version, caravel_api::time::now());
     let force = writer.options.force.unwrap_or(false);
-    managed::apply(live, applied, ty, &manager, force).map_err(apply_error)
+    let result = managed::apply(live, applied, ty, &manager, force).map_err(apply_error)?;
+    // Decoding would drop such a null. A null that leaves a live map or list as it is does no harm.
+    let invalid_null =
+        |object| caravel_registry::invalid_null(&target.resource_type, target.subresource, object);
+    if let Some(path) = invalid_null(applied).and_then(|_| invalid_null(&result)) {
+        let error = FieldError::invalid(&path, "null", "must not be null: omit the field instead");
+        let errors = FieldErrors(vec![error]);
+        return Err(ApiError::invalid(
+            &target.resource_type,
+            &target.name,
+            &errors,
+        ));
+    }
+    Ok(result)
 }
 
 pub(crate) fn apply_error(error: ApplyError) -> ApiError {

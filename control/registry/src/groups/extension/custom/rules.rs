@@ -140,11 +140,11 @@ impl Rules {
         found
     }
 
-    /// Whether the object has nulls that its schema does not allow.
-    pub fn drops_nulls(&self, object: &Value) -> bool {
+    /// A copy of the object without the nulls that its schema does not allow.
+    pub fn without_invalid_nulls(&self, object: &Value) -> Value {
         let mut kept = object.clone();
         self.schema.drop_nulls(&mut kept);
-        kept != *object
+        kept
     }
 
     /// Returns a stored object's JSON in this version, pruned and defaulted.
