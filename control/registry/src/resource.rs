@@ -141,10 +141,6 @@ pub trait Resource: Send + Sync {
     fn has_status(&self) -> bool;
     /// Whether a PUT creates the object if it does not exist.
     fn allow_create_on_update(&self) -> bool;
-    /// Whether objects of this kind grant access to the API. See [`Strategy::GRANTS_ACCESS`].
-    fn grants_access(&self) -> bool {
-        false
-    }
     /// Whether a PUT may omit the resourceVersion.
     fn allow_unconditional_update(&self) -> bool;
     /// Whether two objects are equal apart from `resourceVersion` and `managedFields`.
@@ -417,10 +413,6 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn allow_create_on_update(&self) -> bool {
         K::ALLOW_CREATE_ON_UPDATE
-    }
-
-    fn grants_access(&self) -> bool {
-        K::GRANTS_ACCESS
     }
 
     fn allow_unconditional_update(&self) -> bool {

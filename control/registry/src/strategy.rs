@@ -58,11 +58,6 @@ pub trait Strategy: Kind {
     /// Whether a PUT creates the object if it does not exist.
     const ALLOW_CREATE_ON_UPDATE: bool = false;
 
-    /// Whether the object grants access, as a Role does. If so, a PUT that has the UID of a deleted
-    /// object fails instead of creating the object again, so that a stale copy cannot restore
-    /// revoked access.
-    const GRANTS_ACCESS: bool = false;
-
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
     /// Whether finalizers may lack a domain prefix, as upstream allows for a few kinds.

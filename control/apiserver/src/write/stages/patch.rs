@@ -37,11 +37,13 @@ impl Write<'_> {
         } else if self.stored.is_none() {
             // An update or a patch creates the object, under the name in the URL.
             ensure_name(meta, &self.target)?;
-            // A PUT of a stale copy, which still has its UID, must not recreate a deleted object
-            // that grants access, such as a Role.
-            if origin == Origin::Client && self.target.resource().grants_access() {
-                // No object exists, so any UID fails this check.
-                check_uid(&self.target, meta.uid.as_deref(), "")?;
+            // A stale copy, which still has its UID, must not bring back a deleted object.
+            if let Some(uid) = non_empty(&meta.uid) {
+                let why = format!(
+                    "uid mismatch: the provided object specified UID {uid}, and no existing object was found"
+                );
+                let target = &self.target;
+                return Err(ApiError::conflict(&target.resource_type, &target.name, why));
             }
         }
         // Caravel *tolerates* some values that Kubernetes refuses, and warns the client about them.
@@ -72,7 +74,6 @@ impl Write<'_> {
         // Each row has a condition, and the warning for it.
         #[rustfmt::skip]
         let cases = [
-            (old.is_none() && non_empty(&meta.uid).is_some(), "uid: ignored, because no object has it"),
             (self.origin == Origin::Patch && non_empty(&meta.name).is_none(), "name: the patch removes it"),
             (is_live && meta.deletion_timestamp.is_some(), "deletionTimestamp: ignored, because only a deletion sets it"),
             (is_live && meta.deletion_grace_period_seconds.is_some(), "deletionGracePeriodSeconds: ignored, because only a deletion sets it"),

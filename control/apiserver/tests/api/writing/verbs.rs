@@ -89,8 +89,8 @@ async fn a_wrong_uid_is_a_conflict_in_a_put_and_a_validation_error_in_a_patch() 
 async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
     let api = with_default_namespace(server(authority(), None).await).await;
     let map = |metadata| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    create(&api, CONFIG_MAPS, json!({})).await;
     for (metadata, expected) in [
-        (json!({"uid": "exported"}), "metadata.uid"),
         (json!({"deletionGracePeriodSeconds": 3}), "deletionGrace"),
         (
             json!({"deletionTimestamp": "2020-01-01T00:00:00Z"}),
@@ -239,15 +239,23 @@ async fn pod_subresources_reject_a_wrong_uid() {
 }
 
 #[tokio::test]
-async fn a_stale_put_does_not_bring_back_a_deleted_role() {
+async fn a_stale_write_does_not_bring_back_a_deleted_object() {
     let api = with_default_namespace(server(authority(), None).await).await;
-    let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
-    let role = create(&api, roles, json!({})).await.to_string();
-    let path = format!("{roles}/one");
-    as_admin(&api, "DELETE", &path, "").await;
-    assert_eq!(as_admin(&api, "PUT", &path, &role).await.0, 409);
-    let without_uid = r#"{"metadata":{"name":"one"}}"#;
-    assert_eq!(as_admin(&api, "PUT", &path, without_uid).await.0, 201);
+    for (method, prefix, group, resource) in [
+        ("PUT", "", "apis/rbac.authorization.k8s.io", "roles"),
+        ("PUT", "", "apis/coordination.k8s.io", "leases"),
+        ("PATCH", "apply:", "api", "secrets"),
+    ] {
+        let collection = format!("/{group}/v1/namespaces/default/{resource}");
+        let old = create(&api, &collection, json!({})).await;
+        as_admin(&api, "DELETE", &format!("{collection}/one"), "").await;
+        let path = format!("{prefix}{collection}/one?fieldManager=m");
+        for (uid, expected) in [(&old["metadata"]["uid"], 409), (&Value::Null, 201)] {
+            let body = json!({"apiVersion": old["apiVersion"], "kind": old["kind"], "metadata": {"name": "one", "uid": uid}});
+            let (status, _) = as_admin(&api, method, &path, &body.to_string()).await;
+            assert_eq!(status, expected, "{body}");
+        }
+    }
 }
 
 #[tokio::test]

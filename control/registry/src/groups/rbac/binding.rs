@@ -16,8 +16,6 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 impl Strategy for RoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    // A PUT with the UID of a deleted binding must not create it again, which would restore access.
-    const GRANTS_ACCESS: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());
@@ -41,7 +39,6 @@ impl Strategy for RoleBinding {
 impl Strategy for ClusterRoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    const GRANTS_ACCESS: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());

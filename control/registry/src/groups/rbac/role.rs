@@ -12,11 +12,9 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::labels;
 
-// For both kinds, `GRANTS_ACCESS` keeps a PUT of a stale copy from recreating a deleted role.
 impl Strategy for Role {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    const GRANTS_ACCESS: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -29,7 +27,6 @@ impl Strategy for Role {
 impl Strategy for ClusterRole {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    const GRANTS_ACCESS: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
