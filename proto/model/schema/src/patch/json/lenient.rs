@@ -4,7 +4,7 @@
 //! A missing `value` means null. `replace` can set an absent member. In a `test`, an absent member
 //! equals null. Negative list indices count from the end.
 
-use json_patch::jsonptr::PointerBuf;
+use json_patch::jsonptr::{Pointer, PointerBuf};
 use json_patch::{AddOperation, PatchOperation};
 use serde_json::{Map, Value};
 
@@ -34,7 +34,7 @@ pub(super) fn to_standard_operation(
         PatchOperation::Test(op) => (&mut op.path, PathUse::Existing),
         PatchOperation::Move(op) => {
             resolve_negative_indices(document, &mut op.from, PathUse::Existing);
-            (&mut op.path, PathUse::Insert)
+            (&mut op.path, PathUse::MoveFrom(&op.from))
         }
         PatchOperation::Copy(op) => {
             resolve_negative_indices(document, &mut op.from, PathUse::Existing);
@@ -59,15 +59,28 @@ pub(super) fn to_standard_operation(
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum PathUse {
+enum PathUse<'a> {
     /// The path names an existing value, so -1 is a list's last item.
     Existing,
     /// The path names the place for a new value, so a final -1 is the position after the last item.
     Insert,
+    /// Like `Insert`, in the document from which the value at this other path has been removed.
+    MoveFrom(&'a Pointer),
+}
+
+impl PathUse<'_> {
+    /// The index of the item that a move takes out of the list at `list`.
+    fn removed_from(self, list: &Pointer) -> Option<usize> {
+        let Self::MoveFrom(from) = self else {
+            return None;
+        };
+        let (parent, last) = from.split_back()?;
+        last.decoded().parse().ok().filter(|_| parent == list)
+    }
 }
 
 /// Rewrites negative list indices as ordinary ones.
-fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, path_use: PathUse) {
+fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, path_use: PathUse<'_>) {
     if !path.as_str().contains("/-") {
         return;
     }
@@ -78,16 +91,17 @@ fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, path_use: P
         let mut name = token.decoded().into_owned();
         at = match at {
             Some(Value::Array(items)) => {
-                let inserts_here = path_use == PathUse::Insert && tokens.peek().is_none();
-                let positions = if inserts_here {
-                    items.len() + 1
-                } else {
-                    items.len()
-                };
+                let inserts_here = path_use != PathUse::Existing && tokens.peek().is_none();
+                let removed = path_use.removed_from(&resolved);
+                let positions = (items.len() + usize::from(inserts_here))
+                    .saturating_sub(usize::from(removed.is_some()));
                 if let Some(index) = index_from_end(&name, positions) {
                     name = index.to_string();
                 }
-                name.parse().ok().and_then(|index: usize| items.get(index))
+                name.parse().ok().and_then(|index: usize| {
+                    let has_shifted = removed.is_some_and(|removed| removed <= index);
+                    items.get(index.saturating_add(usize::from(has_shifted)))
+                })
             }
             other => other.and_then(|value| value.get(&name)),
         };
@@ -128,6 +142,11 @@ mod tests {
             (json!({"op": "add", "path": "/l/-1", "value": 3}), Some(("/l/2", json!(3)))),
             (json!({"op": "add", "path": "/l/-1/b", "value": 3}), Some(("/l/1/b", json!(3)))),
             (json!({"op": "copy", "from": "/l/-2/a", "path": "/-1"}), Some(("/-1", json!(1)))),
+            (json!({"op": "move", "from": "/l/0", "path": "/l/-1"}), Some(("/l", json!([{"a": 2}, {"a": 1}])))),
+            (json!({"op": "move", "from": "/l/-1", "path": "/l/-2"}), Some(("/l", json!([{"a": 2}, {"a": 1}])))),
+            (json!({"op": "move", "from": "/l/0", "path": "/l/-3"}), None),
+            (json!({"op": "move", "from": "/l/1", "path": "/l/-1/b"}), Some(("/l", json!([{"a": 1, "b": {"a": 2}}])))),
+            (json!({"op": "move", "from": "/-1", "path": "/l/-1"}), Some(("/l/2", json!(0)))),
             (json!({"op": "add", "value": 1}), None),
         ];
         for (operation, expected) in cases {
