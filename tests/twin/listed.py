@@ -30,6 +30,7 @@ class Rule:
 # Fields on which nothing else depends: the scenario goes on.
 IGNORED = [
     Rule("pod-ranges", r"Node/.* spec.podCIDRs?: .* <> -"),
+    Rule("topology-labels", r"Pod/.* metadata.labels.topology.kubernetes.io/(zone|region): .* <> -"),
     Rule("suspended-start-time", r"Job/.* status.startTime: - <> \*", situations.is_suspended),
     Rule("stored-timers", r"(Pod|HorizontalPodAutoscaler)/.*\.caravel.io/(TaintEvictionScheduled.\w+|scaling-history): .* <> -"),
     Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetCreated <> ReplicaSetUpdated|ReplicaSetUpdated <> NewReplicaSetCreated)"),

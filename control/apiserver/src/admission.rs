@@ -23,7 +23,7 @@ pub(crate) mod metrics;
 mod namespace;
 pub(crate) mod network;
 mod nodes;
-mod pods;
+pub(crate) mod pods;
 mod quota;
 pub(crate) mod settings;
 mod storage;

@@ -12,6 +12,7 @@ use super::network::{allocate, external_ips, ingress, ingress_claims};
 use super::nodes::{node, node_addresses, pod_ranges, wireguard_keys};
 use super::pods::{
     disruption_budget, limit_range, pod, pod_preset, pod_security, priority, resize, runtime_class,
+    topology,
 };
 use super::{Admission, New, Old, Operation, definition, namespace, quota, storage};
 use Plugin::{Async, Immediate};
@@ -52,6 +53,7 @@ const MUTATE: &[(&str, Plugin)] = &[
     ("Priority", Immediate(priority::resolve)),
     ("DefaultTolerationSeconds", Immediate(pod::tolerations)),
     ("RuntimeClass", Immediate(runtime_class::apply)),
+    ("PodTopologyLabels", Immediate(topology::label)),
     ("DefaultIngressClass", Immediate(ingress::class)),
     ("DefaultStorageClass", Immediate(storage::class)),
     (

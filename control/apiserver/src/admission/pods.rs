@@ -10,3 +10,4 @@ pub mod priority;
 pub mod resize;
 pub mod runtime_class;
 pub mod standards;
+pub mod topology;

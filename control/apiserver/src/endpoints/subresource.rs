@@ -7,6 +7,7 @@ mod token;
 pub(crate) use scale::scale;
 pub(crate) use token::token;
 
+use crate::admission::pods::topology;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::verbs::{check_depth, json_body, writer};
@@ -195,9 +196,16 @@ pub(crate) async fn bind(
     target: &Target,
     binding: &Binding,
 ) -> Result<Written, ApiError> {
+    let mut labelled = binding.clone();
+    let node = binding.target.name.as_deref().unwrap_or_default();
+    topology::copy_labels(
+        &writer.pipeline.store.snapshot(),
+        node,
+        &mut labelled.metadata,
+    );
     // `admit_typed` returns the Binding after mutations, or `None` if no webhook or policy applies.
-    let admitted = writer.admit_typed(target, binding).await?;
-    let binding = admitted.as_ref().unwrap_or(binding);
+    let admitted = writer.admit_typed(target, &labelled).await?;
+    let binding = &admitted.unwrap_or(labelled);
     // A mutation may have removed the node's name, so check the name here too.
     let node = binding.target.name.clone().unwrap_or_default();
     if node.is_empty() {
@@ -227,6 +235,12 @@ pub(crate) async fn bind(
                         .annotations
                         .get_or_insert_default()
                         .extend(annotations.clone());
+                }
+                if let Some(labels) = &binding.metadata.labels {
+                    pod.metadata
+                        .labels
+                        .get_or_insert_default()
+                        .extend(labels.clone());
                 }
                 set_scheduled_condition(pod);
                 Ok(object)

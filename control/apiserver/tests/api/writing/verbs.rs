@@ -324,6 +324,35 @@ async fn a_binding_with_a_stale_version_gets_a_warning() {
 }
 
 #[tokio::test]
+async fn a_pod_gets_the_zone_and_region_of_its_node() {
+    const ZONE: &str = "topology.kubernetes.io/zone";
+    const REGION: &str = "topology.kubernetes.io/region";
+    let api = with_default_namespace(server(authority(), None).await).await;
+    let labels = json!({ZONE: "cellar", REGION: "home", "other": "x"});
+    create(
+        &api,
+        "/api/v1/nodes",
+        json!({"metadata": {"labels": labels}}),
+    )
+    .await;
+    let mut pod = json!({"metadata": {"labels": {ZONE: "own"}}, "spec": {"containers": [{"name": "a", "image": "b"}]}});
+    create(&api, PODS, pod.clone()).await;
+    let binding = json!({"metadata": {"labels": {"bound": "yes"}}, "target": {"name": "one"}});
+    create(&api, &format!("{PODS}/one/binding"), binding).await;
+    let (_, bound) = as_admin(&api, "GET", &format!("{PODS}/one"), "").await;
+    let expected = json!({ZONE: "cellar", REGION: "home", "bound": "yes"});
+    assert_eq!(bound["metadata"]["labels"], expected);
+
+    pod["spec"]["nodeName"] = "one".into();
+    pod["metadata"]["name"] = "two".into();
+    let (_, named) = as_admin(&api, "POST", PODS, &pod.to_string()).await;
+    assert_eq!(
+        named["metadata"]["labels"],
+        json!({ZONE: "cellar", REGION: "home"})
+    );
+}
+
+#[tokio::test]
 async fn a_binding_keeps_the_order_of_conditions() {
     let api = with_default_namespace(server(authority(), None).await).await;
     create(
