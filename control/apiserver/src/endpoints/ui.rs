@@ -114,31 +114,39 @@ fn gunzip(gzip: &[u8]) -> Bytes {
 }
 
 /// Sandboxes a response that a browser may show in the UI's origin. Its content may come from a
-/// pod, a Service, a node or an extension server, whose scripts must not get the UI's credentials.
+/// pod, a Service, a node or an extension server, whose scripts must not get the UI's credentials,
+/// or those of a `kubectl proxy` in front of this server.
 pub(crate) fn sandbox_proxied_page(context: &RequestContext, response: &mut Response<Body>) {
     let is_browser = context.headers.contains_key("sec-fetch-dest")
         || context
             .user_agent()
             .is_some_and(|agent| agent.starts_with("Mozilla/"));
-    // Pages that are opened through `kubectl proxy` are not sandboxed, because they need their
-    // local storage. That is safe: the UI keeps no credentials in that proxy's origin. The proxy is
-    // recognized by `X-Forwarded-For`, which a browser cannot set when it navigates to a page.
-    let is_via_kubectl_proxy =
-        context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
     if !is_browser && context.info.subresource != "proxy" {
         return;
     }
     let headers = response.headers_mut();
-    if is_via_kubectl_proxy {
-        // A cache must not serve this unsandboxed response to a direct navigation.
-        headers.append(header::VARY, HeaderValue::from_static("X-Forwarded-For"));
-    } else {
-        // A browser enforces every policy, so the page's own policy cannot loosen the sandbox.
-        headers.append(
-            header::CONTENT_SECURITY_POLICY,
-            HeaderValue::from_static(SANDBOX),
-        );
-        headers.remove("service-worker-allowed");
-        headers.remove("clear-site-data");
+    // A browser enforces every policy, so the page's own policy cannot loosen the sandbox.
+    headers.append(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(SANDBOX),
+    );
+    headers.remove("service-worker-allowed");
+    headers.remove("clear-site-data");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_page_is_sandboxed_behind_kubectl_proxy() {
+        let store = caravel_store::Store::memory().await.unwrap();
+        let request = Request::get("/api/v1/namespaces/a/services/web/proxy/");
+        let request = request.header("x-forwarded-for", "127.0.0.1");
+        let mut context = RequestContext::new(&store, &request.body(empty()).unwrap());
+        context.user = caravel_auth::UserInfo::new("admin", &["system:masters"]);
+        let mut response = Response::new(empty());
+        sandbox_proxied_page(&context, &mut response);
+        assert_eq!(response.headers()[header::CONTENT_SECURITY_POLICY], SANDBOX);
     }
 }
