@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Tenants with the role edit cannot exhaust a server with 512 MiB, whose memory stays near what its pools report.
 # SEED and LOAD_SECONDS choose another run.
-# long: 180
+# long: 210
 # tags: own-lab heavy
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+# shellcheck source=tests/e2e/support/own-lab.bash
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
+source "$(dirname "${BASH_SOURCE[0]}")/../support/grpc.bash"
 
 server_pid() { cut -d ' ' -f 1 "$LAB/pids/server-1"; }
 limit_memory() { # MIB
@@ -18,12 +20,15 @@ limit_memory() { # MIB
   fi
 }
 restart() { lab stop server-1; lab start server-1; eventually 90 api /readyz; }
-tenants() { # OPTIONS OF tenant_memory.py
-  python3 -B "$(dirname "${BASH_SOURCE[0]}")/tenant_memory.py" --server "$(kubectl config view --minify --output 'jsonpath={..server}')" \
-    --pid "$(server_pid)" --seed "${SEED:-1}" "$@"
+run() { # PROGRAM OPTIONS...
+  "$GRPC_PYTHON" -B "$(dirname "${BASH_SOURCE[0]}")/$1" --server "$(kubectl config view --minify --output 'jsonpath={..server}')" \
+    --ca "$work/ca.crt" --pid "$(server_pid)" "${@:2}"
 }
+tenants() { run tenant_memory.py --seed "${SEED:-1}" "$@"; }
 
 own_lab --nodes 1
+generate_stubs "$work"
+kubectl config view --minify --flatten --output 'jsonpath={..certificate-authority-data}' | base64 -d > "$work/ca.crt"
 limit_memory 512
 restart
 shows 'caravel_store_quota_bytes 134217728' api /metrics
@@ -53,6 +58,9 @@ for tenant in tenant-1 tenant-2; do
   TOKENS+=" $(kubectl --namespace $tenant create token default)"
 done
 export TOKENS
+
+run idle_watches.py
+ok "idle watches keep no copy of a large event, over HTTP, gRPC and WebSocket"
 
 tenants --write "${LOAD_SECONDS:-90}" --rest 20
 ok "the server's memory follows its pools while tenants grow, shrink and replace large objects"

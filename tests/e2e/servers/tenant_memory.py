@@ -15,7 +15,11 @@ import sys
 import threading
 import time
 from pathlib import Path
+from typing import Any
 
+import grpc
+from caravel.cluster.v1.objects_pb2 import Resource, WatchObjectsRequest
+from caravel.cluster.v1.objects_pb2_grpc import ObjectsStub
 from tenant_objects import KINDS, annotations
 
 POOLS = ["store_quota_used", "watch_ring", "store_decoded", "store_serialized", "store_superseded", "request_body", "unread_response"]
@@ -44,6 +48,18 @@ class Client:
         except (OSError, http.client.HTTPException):
             self.connection.close()
             return 0, b""
+
+
+def grpc_client(server: str, ca: Path, token: str) -> ObjectsStub:
+    credentials = grpc.composite_channel_credentials(grpc.ssl_channel_credentials(ca.read_bytes()), grpc.access_token_call_credentials(token))
+    # Each client gets a connection of its own.
+    options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
+    return ObjectsStub(grpc.secure_channel(server.removeprefix("https://"), credentials, options))
+
+
+def grpc_watch(client: ObjectsStub, api_version: str, namespace: str, resource: str, **selection: str) -> Any:
+    group, _, version = api_version.rpartition("/")
+    return client.WatchObjects(WatchObjectsRequest(resource=Resource(group=group, version=version, resource=resource), namespace=namespace, **selection))
 
 
 def collection(api_version: str, namespace: str, resource: str) -> str:
@@ -112,6 +128,7 @@ def measure(monitor: Client, pid: int, seconds: int) -> list[float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--server", required=True)
+    parser.add_argument("--ca", type=Path, required=True)
     parser.add_argument("--pid", type=int, required=True, help="the server's process")
     parser.add_argument("--seed", required=True)
     parser.add_argument("--write", type=int, required=True, help="seconds in which the tenants write")
@@ -120,12 +137,14 @@ def main() -> None:
     monitoring, *tokens = os.environ["TOKENS"].split()
     stop = threading.Event()
     statuses: list[int] = []
-    unread_watches = []
+    unread_watches: list[Any] = []
     for number, token in enumerate(tokens if options.write else [], 1):
         namespace = f"tenant-{number}"
         for api_version, resource, _ in KINDS:
             unread_watches.append(Client(options.server, token))
             unread_watches[-1].send("GET", f"{collection(api_version, namespace, resource)}?watch=true")
+            client = grpc_client(options.server, options.ca, token)
+            unread_watches.append((client, grpc_watch(client, api_version, namespace, resource)))
         for writer in range(WRITERS):
             prefix = f"t{number}w{writer}"
             arguments = (Client(options.server, token), namespace, random.Random(f"{options.seed} {prefix}"), prefix, stop, statuses)

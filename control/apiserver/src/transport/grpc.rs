@@ -243,7 +243,7 @@ async fn serve(
     };
     let Ok(tonic_response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
     // An Objects handler leaves in its `Call` whatever it cannot return through tonic, such as
-    // metadata. For a list, it leaves a whole encoded response, which replaces tonic's.
+    // metadata. For a list or a watch, it leaves a whole encoded response, which replaces tonic's.
     let reply = objects_call
         .map(|call| call.take_reply())
         .unwrap_or_default();

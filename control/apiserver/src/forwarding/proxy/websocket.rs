@@ -8,7 +8,7 @@ use crate::connection::spawn;
 use crate::connection::streams::StreamSlot;
 use crate::outbound::kubelet::wants_upgrade;
 use base64::Engine as _;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::authn::TOKEN_PROTOCOL;
 use futures::{SinkExt, StreamExt};
@@ -16,12 +16,16 @@ use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_util::sync::CancellationToken;
 
@@ -52,35 +56,77 @@ enum Framing {
 }
 
 impl Framing {
-    /// Takes the next whole message from the start of `data`, if there is one.
-    fn take_message(self, data: &mut BytesMut) -> Result<Option<Message>, BoxError> {
-        if data.is_empty() {
-            return Ok(None);
-        }
-        let message = match self {
-            Self::Binary => Message::Binary(data.split().freeze()),
+    /// Takes the pieces of the next whole message from the start of `unsent`, if there is one.
+    fn take_message(self, unsent: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
+        match self {
+            Self::Binary => Some(vec![unsent.pop_front()?]),
             Self::Base64 => {
-                Message::text(base64::engine::general_purpose::STANDARD.encode(data.split()))
+                let text = base64::engine::general_purpose::STANDARD.encode(unsent.pop_front()?);
+                Some(vec![text.into()])
             }
             Self::Lines => {
-                let Some(newline) = data.iter().position(|byte| *byte == b'\n') else {
-                    return Ok(None);
-                };
-                Message::Text(data.split_to(newline + 1).try_into()?)
+                let mut pieces = unsent.iter().enumerate();
+                let (last, newline) = pieces
+                    .find_map(|(index, piece)| Some((index, memchr::memchr(b'\n', piece)?)))?;
+                let before: usize = unsent.range(..last).map(Bytes::len).sum();
+                Some(take(unsent, before + newline + 1))
             }
             Self::Prefixed => {
-                let Some(prefix) = data.first_chunk::<PREFIX_BYTES>() else {
-                    return Ok(None);
-                };
-                let end = PREFIX_BYTES + u32::from_be_bytes(*prefix) as usize;
-                if data.len() < end {
-                    return Ok(None);
+                let mut bytes = unsent.iter().flatten().copied();
+                let prefix = [bytes.next()?, bytes.next()?, bytes.next()?, bytes.next()?];
+                let length = u32::from_be_bytes(prefix) as usize;
+                if unsent.iter().map(Bytes::len).sum::<usize>() < PREFIX_BYTES + length {
+                    return None;
                 }
-                Message::Binary(data.split_to(end).freeze().slice(PREFIX_BYTES..))
+                take(unsent, PREFIX_BYTES);
+                Some(take(unsent, length))
             }
-        };
-        Ok(Some(message))
+        }
     }
+
+    /// Writes the whole messages in `unsent`. tungstenite would copy each into a buffer that never
+    /// shrinks. The pieces instead stay charged to the outbox until they are written.
+    async fn write_messages(
+        self,
+        unsent: &mut VecDeque<Bytes>,
+        connection: impl AsyncWrite + Unpin,
+    ) -> Result<(), BoxError> {
+        let header = FrameHeader {
+            opcode: OpCode::Data(match self {
+                Self::Binary | Self::Prefixed => Data::Binary,
+                Self::Base64 | Self::Lines => Data::Text,
+            }),
+            ..FrameHeader::default()
+        };
+        let mut connection = BufWriter::new(connection);
+        while let Some(pieces) = self.take_message(unsent) {
+            let mut head = Vec::new();
+            header.format(
+                pieces.iter().map(|piece| piece.len() as u64).sum(),
+                &mut head,
+            )?;
+            connection.write_all(&head).await?;
+            for piece in pieces {
+                connection.write_all(&piece).await?;
+            }
+        }
+        Ok(connection.flush().await?)
+    }
+}
+
+/// Takes the first `length` bytes of `unsent`, without copying them.
+fn take(unsent: &mut VecDeque<Bytes>, mut length: usize) -> Vec<Bytes> {
+    let mut taken = Vec::new();
+    while length > 0
+        && let Some(mut piece) = unsent.pop_front()
+    {
+        if piece.len() > length {
+            unsent.push_front(piece.split_off(length));
+        }
+        length -= piece.len();
+        taken.push(piece);
+    }
+    taken
 }
 
 /// Upgrades to WebSocket and sends the body of `response` as messages, if the request is a
@@ -199,11 +245,11 @@ async fn send(mut body: Body, upgrade: OnUpgrade, framing: Framing) -> Result<()
         Framing::Base64 => socket.send(Message::text("")).await?,
         Framing::Lines | Framing::Prefixed => {}
     }
-    let mut unsent = BytesMut::new();
+    let mut unsent = VecDeque::new();
     loop {
         tokio::select! {
             frame = body.frame() => match frame.transpose()? {
-                Some(frame) => unsent.extend_from_slice(&frame.into_data().unwrap_or_default()),
+                Some(frame) => unsent.extend(frame.into_data().ok().filter(|data| !data.is_empty())),
                 None => return Ok(timeout(HANDSHAKE_TIMEOUT, socket.close(None)).await??),
             },
             received = socket.next() => match received {
@@ -214,10 +260,11 @@ async fn send(mut body: Body, upgrade: OnUpgrade, framing: Framing) -> Result<()
                 None => return Ok(()),
             },
         }
-        while let Some(message) = framing.take_message(&mut unsent)? {
-            socket.feed(message).await?;
-        }
+        // Finish any reply to a ping first.
         socket.flush().await?;
+        framing
+            .write_messages(&mut unsent, socket.get_mut())
+            .await?;
     }
 }
 
@@ -242,13 +289,31 @@ mod tests {
                 5,
             ),
         ] {
-            let mut data = BytesMut::from(input);
-            let messages = std::iter::from_fn(|| framing.take_message(&mut data).unwrap());
-            assert_eq!(
-                messages.map(Message::into_data).collect::<Vec<_>>(),
-                expected
-            );
-            assert_eq!(data.len(), bytes_left);
+            for size in [1, 3, 100] {
+                let mut unsent = input.chunks(size).map(Bytes::from_static).collect();
+                let messages = std::iter::from_fn(|| framing.take_message(&mut unsent));
+                assert_eq!(
+                    Vec::from_iter(messages.map(|pieces| pieces.concat())),
+                    expected
+                );
+                assert_eq!(unsent.iter().flatten().count(), bytes_left);
+            }
         }
+    }
+
+    #[tokio::test]
+    async fn a_large_event_is_one_message_and_is_not_kept() {
+        let event = Bytes::from("x".repeat(900_000) + "\n");
+        let mut unsent = VecDeque::from([event.slice(..1000), event.slice(1000..)]);
+        let mut written = Vec::new();
+        Framing::Lines
+            .write_messages(&mut unsent, &mut written)
+            .await
+            .unwrap();
+        assert!(event.is_unique());
+        let received = tokio::io::join(&written[..], tokio::io::sink());
+        let mut client = WebSocketStream::from_raw_socket(received, Role::Client, None).await;
+        let message = client.next().await.unwrap().unwrap();
+        assert!(message.is_text() && message.into_data() == event);
     }
 }

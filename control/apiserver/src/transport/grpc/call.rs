@@ -34,8 +34,8 @@ pub(super) struct Reply {
     pub metadata: HeaderMap,
     /// A marker that is set if the HTTP response is a long-lived stream, such as a watch.
     pub long_running: Option<LongRunning>,
-    /// A response that replaces the handler's own. This lets a list be sent piece by piece, in its
-    /// already encoded form.
+    /// A response that replaces the handler's own. This lets a list or a watch be sent piece by
+    /// piece, in its already encoded form.
     pub response: Option<http::Response<Body>>,
 }
 
@@ -166,13 +166,19 @@ impl Call {
     /// Responds with the body of `response`. That body must be one gRPC message with its length
     /// prefix.
     pub(super) fn respond_with(&self, response: http::Response<Body>) {
-        let (mut head, message) = response.into_parts();
-        let grpc = HeaderValue::from_static("application/grpc");
-        head.headers = HeaderMap::from_iter([(header::CONTENT_TYPE, grpc)]);
         let status_ok = (Status::GRPC_STATUS, HeaderValue::from_static("0"));
         let trailers = Frame::trailers(HeaderMap::from_iter([status_ok]));
-        let frames = BodyStream::new(message).chain(stream::iter([Ok(trailers)]));
-        let response = http::Response::from_parts(head, StreamBody::new(frames).boxed_unsync());
+        self.respond_with_frames(response.map(|message| {
+            let frames = BodyStream::new(message).chain(stream::iter([Ok(trailers)]));
+            StreamBody::new(frames).boxed_unsync()
+        }));
+    }
+
+    /// Responds with the body of `response`, which has gRPC messages and then the trailers. The
+    /// response keeps its extensions, so it has the same limits as over HTTP.
+    pub(super) fn respond_with_frames(&self, mut response: http::Response<Body>) {
+        let grpc = HeaderValue::from_static("application/grpc");
+        *response.headers_mut() = HeaderMap::from_iter([(header::CONTENT_TYPE, grpc)]);
         self.reply.lock().response = Some(response);
     }
 

@@ -59,7 +59,9 @@ impl Objects for ObjectsService {
         request: Request<v1::WatchObjectsRequest>,
     ) -> Result<Response<Self::WatchObjectsStream>, Status> {
         let (call, message) = Call::of(request)?;
-        watch::watch(&call, message).await.map(Response::new)
+        // The events replace this response.
+        watch::watch(&call, message).await?;
+        Ok(Response::new(Box::pin(futures::stream::empty())))
     }
 
     async fn create_object(

@@ -1,33 +1,39 @@
 //! Relays an HTTP watch as a gRPC stream. Each event carries the resourceVersion to resume from,
 //! and the stream's final status says why the watch ended.
 //!
-//! `splice::find` returns the raw JSON at a path, without decoding the rest.
+//! The messages are encoded here, because tonic's encoder would copy each event into a buffer that
+//! never shrinks. `splice::find` returns the raw JSON at a path, without decoding the rest.
 
-use crate::connection::body::Body;
+use crate::connection::body::{Body, BoxError};
 use crate::filters::stack::Stack;
 use crate::transport::grpc::call::{Call, decode};
 use crate::transport::grpc::status::{self, Failure};
 use crate::transport::grpc::url::{Url, flag, number};
-use bytes::BytesMut;
+use bytes::{BufMut as _, Bytes};
 use caravel_api::ApiError;
 use caravel_codec::splice;
 use caravel_rpc::cluster::v1::{WatchObjectsRequest, WatchObjectsResponse};
-use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt as _};
-use http_body_util::BodyExt as _;
+use futures::stream;
+use http::HeaderMap;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use std::collections::VecDeque;
 use tonic::Status;
 
+/// A larger object is sent as a slice of the HTTP watch's frame, which other watches may share.
+/// Smaller ones are copied, so that one write carries many.
+const MAX_COPIED_BYTES: usize = 32 << 10;
+/// The number of the field `WatchObjectsResponse.object`.
+const OBJECT_FIELD: u32 = 2;
 /// The maximum length of a line in a watch: the largest object, with its event envelope.
 const MAX_LINE_BYTES: usize = 8 << 20;
 const VERSION: [&str; 2] = ["metadata", "resourceVersion"];
 const INITIAL_EVENTS_END: [&str; 3] = ["metadata", "annotations", "k8s.io/initial-events-end"];
 
-type Event = Result<WatchObjectsResponse, Status>;
-
-pub(super) async fn watch(
-    call: &Call,
-    request: WatchObjectsRequest,
-) -> Result<BoxStream<'static, Event>, Status> {
+/// Starts the watch, and makes its events the response of `call`.
+pub(super) async fn watch(call: &Call, request: WatchObjectsRequest) -> Result<(), Status> {
     let version_match = if request.send_initial_events {
         "NotOlderThan"
     } else {
@@ -43,17 +49,15 @@ pub(super) async fn watch(
         ("sendInitialEvents", flag(request.send_initial_events)),
         ("resourceVersionMatch", version_match),
     ])?;
-    let body = call.open(url).await?.into_body();
+    let response = call.open(url).await?;
     // With an empty or zero resourceVersion, the watch also begins with initial events.
     let is_version_zero = request.resource_version.bytes().all(|digit| digit == b'0');
     let is_resumable = !request.send_initial_events && !is_version_zero;
-    let events = relay(body, is_resumable);
     let stack = call.stack.clone();
-    // This stream of at most one error is evaluated only after the events have ended.
-    let end = stream::iter([()]).filter_map(move |()| {
-        std::future::ready(interruption(&stack).map(|error| Err(status::of(&error))))
-    });
-    Ok(events.chain(end).boxed())
+    let end =
+        move || interruption(&stack).map_or_else(|| Status::ok(""), |error| status::of(&error));
+    call.respond_with_frames(response.map(|body| relay(body, is_resumable, end)));
+    Ok(())
 }
 
 /// The error to end the stream with, if this server can no longer serve watches. An interrupted
@@ -75,54 +79,109 @@ fn interruption(stack: &Stack) -> Option<ApiError> {
     Some(ApiError::new(503, reason, message))
 }
 
-fn relay(body: Body, is_resumable: bool) -> impl Stream<Item = Event> + Send {
+/// Turns the body of an HTTP watch into gRPC messages and trailers. `end` gives the status after the
+/// last event.
+fn relay(body: Body, is_resumable: bool, end: impl FnOnce() -> Status + Send + 'static) -> Body {
     let relay = Relay {
         body,
-        buffer: BytesMut::new(),
-        scanned: 0,
+        partial_line: Vec::new(),
+        ready: VecDeque::new(),
+        copied: Vec::new(),
+        failure: None,
         is_resumable,
     };
-    stream::try_unfold(relay, |mut relay| async move {
-        let event = relay.next().await?;
-        Ok::<_, Status>(event.map(|event| (event, relay)))
-    })
+    let frames = stream::unfold(Some((relay, end)), |state| async move {
+        let (mut relay, end) = state?;
+        if let Some(data) = relay.next().await {
+            return Some((Ok::<_, BoxError>(Frame::data(data)), Some((relay, end))));
+        }
+        let mut trailers = HeaderMap::new();
+        // A percent-encoded message is always a valid header.
+        let _ = relay
+            .failure
+            .map_or_else(end, |failure| *failure)
+            .add_header(&mut trailers);
+        status::limit_message(&mut trailers);
+        Some((Ok(Frame::trailers(trailers)), None))
+    });
+    StreamBody::new(frames).boxed_unsync()
 }
 
+/// An idle relay holds no buffer, because each is handed on with its content.
 struct Relay {
     body: Body,
-    buffer: BytesMut,
-    /// The number of bytes at the start of `buffer` that are known to contain no newline.
-    scanned: usize,
+    /// The start of a line that the body's last frame did not finish, as an aggregated API may send.
+    partial_line: Vec<u8>,
+    /// The encoded bytes that are not sent yet, and those that follow them.
+    ready: VecDeque<Bytes>,
+    copied: Vec<u8>,
+    /// The error that ends the stream after the bytes in `ready`.
+    failure: Option<Box<Status>>,
     /// Whether events carry a resourceVersion to resume from. It is false while initial events may
     /// be arriving: resuming from one of those would skip the remaining objects.
     is_resumable: bool,
 }
 
 impl Relay {
-    async fn next(&mut self) -> Result<Option<WatchObjectsResponse>, Status> {
-        loop {
-            while let Some(at) = memchr::memchr(b'\n', &self.buffer[self.scanned..]) {
-                let line = self.buffer.split_to(self.scanned + at + 1);
-                self.scanned = 0;
-                if !line.trim_ascii().is_empty() {
-                    return self.event(&line).map(Some);
-                }
-            }
-            self.scanned = self.buffer.len();
-            if self.buffer.len() > MAX_LINE_BYTES {
-                return Err(Status::internal("an event is too long"));
-            }
-            let Some(frame) = self.body.frame().await else {
-                return Ok(None);
+    /// The next bytes to send, or `None` at the end.
+    async fn next(&mut self) -> Option<Bytes> {
+        while self.ready.is_empty() && self.failure.is_none() {
+            let encoded = match self.body.frame().await? {
+                Ok(frame) => self.encode_lines(frame.into_data().unwrap_or_default()),
+                Err(error) => Err(Status::unavailable(error.to_string())),
             };
-            let frame = frame.map_err(|error| Status::unavailable(error.to_string()))?;
-            if let Some(data) = frame.data_ref() {
-                self.buffer.extend_from_slice(data);
+            self.failure = encoded.err().map(Box::new);
+            self.finish_copied();
+        }
+        self.ready.pop_front()
+    }
+
+    fn encode_lines(&mut self, mut data: Bytes) -> Result<(), Status> {
+        while let Some(newline) = memchr::memchr(b'\n', &data) {
+            let mut line = data.split_to(newline + 1);
+            if !self.partial_line.is_empty() {
+                self.partial_line.extend_from_slice(&line);
+                line = std::mem::take(&mut self.partial_line).into();
             }
+            if !line.trim_ascii().is_empty() {
+                let (fields, object) = self.event(&line)?;
+                self.encode(&fields, line.slice_ref(object));
+            }
+        }
+        if self.partial_line.len() + data.len() > MAX_LINE_BYTES {
+            return Err(Status::internal("an event is too long"));
+        }
+        self.partial_line.extend_from_slice(&data);
+        Ok(())
+    }
+
+    /// Queues one message with gRPC's prefix. The object comes last, after the other `fields`.
+    fn encode(&mut self, fields: &WatchObjectsResponse, object: Bytes) {
+        let mut head = fields.encode_to_vec();
+        encode_key(OBJECT_FIELD, WireType::LengthDelimited, &mut head);
+        encode_varint(object.len() as u64, &mut head);
+        let uncompressed = 0;
+        self.copied.put_u8(uncompressed);
+        self.copied
+            .put_uint((head.len() + object.len()) as u64, size_of::<u32>());
+        self.copied.put_slice(&head);
+        if object.len() <= MAX_COPIED_BYTES {
+            self.copied.put_slice(&object);
+        } else {
+            self.finish_copied();
+            self.ready.push_back(object);
         }
     }
 
-    fn event(&mut self, line: &[u8]) -> Event {
+    fn finish_copied(&mut self) {
+        if !self.copied.is_empty() {
+            self.ready
+                .push_back(std::mem::take(&mut self.copied).into());
+        }
+    }
+
+    /// Returns the message of an event without its object, and the object.
+    fn event<'a>(&mut self, line: &'a [u8]) -> Result<(WatchObjectsResponse, &'a [u8]), Status> {
         let incomplete = || Status::internal("an event has no type or no object");
         let kind = splice::find(line, &["type"]).ok_or_else(incomplete)?;
         let object = splice::find(line, &["object"]).ok_or_else(incomplete)?;
@@ -136,21 +195,20 @@ impl Relay {
             Some(version) if self.is_resumable => decode(version)?,
             _ => String::new(),
         };
-        Ok(WatchObjectsResponse {
+        let fields = WatchObjectsResponse {
             r#type: kind,
-            object: object.to_vec(),
+            object: Vec::new(),
             resource_version,
             initial_events_end: is_bookmark && splice::find(object, &INITIAL_EVENTS_END).is_some(),
-        })
+        };
+        Ok((fields, object))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::body::BoxError;
-    use bytes::Bytes;
-    use http_body::Frame;
+    use bytes::Buf as _;
 
     const LINES: &str = r#"{"type":"ADDED","object":{"metadata":{"resourceVersion":"7"}}}
 {"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"8","annotations":{"k8s.io/initial-events-end":"true"}}}}
@@ -160,6 +218,31 @@ mod tests {
 {"type":"ADDED","object":{}}
 "#;
 
+    fn messages(mut sent: Bytes) -> impl Iterator<Item = WatchObjectsResponse> {
+        std::iter::from_fn(move || {
+            assert_eq!(sent.try_get_u8().ok()?, 0);
+            let length = sent.get_u32() as usize;
+            Some(WatchObjectsResponse::decode(sent.split_to(length)).unwrap())
+        })
+    }
+
+    #[tokio::test]
+    async fn a_grpc_watch_neither_copies_nor_keeps_a_large_event() {
+        use futures::{FutureExt as _, StreamExt as _};
+        let object = format!(r#"{{"data":"{}"}}"#, "x".repeat(900_000));
+        let line = Bytes::from(format!("{{\"type\":\"ADDED\",\"object\":{object}}}\n"));
+        let frames = stream::iter([Ok::<_, BoxError>(Frame::data(line.clone()))]);
+        let idle_afterwards = StreamBody::new(frames.chain(stream::pending())).boxed_unsync();
+        let mut body = relay(idle_afterwards, true, || Status::ok(""));
+        let mut next = || body.frame().now_or_never()??.unwrap().into_data().ok();
+        let sent = Vec::from_iter(std::iter::from_fn(&mut next));
+        assert!(line.as_ptr_range().contains(&sent[1].as_ptr()));
+        let event = messages(sent.concat().into()).next().unwrap();
+        assert_eq!(event.object, object.as_bytes());
+        drop(sent);
+        assert!(line.is_unique());
+    }
+
     #[tokio::test]
     async fn a_watch_is_split_into_its_events() {
         // The columns are the size of the body's chunks, whether the watch begins as resumable, and
@@ -168,14 +251,18 @@ mod tests {
             let pieces = LINES.as_bytes().chunks(size).map(Bytes::from_static);
             let frames = stream::iter(pieces.map(|piece| Ok::<_, BoxError>(Frame::data(piece))));
             let body = http_body_util::StreamBody::new(frames).boxed_unsync();
-            let events = relay(body, is_resumable).map(|event| match event {
-                Ok(event) => format!(
+            let sent = relay(body, is_resumable, || Status::ok(""))
+                .collect()
+                .await
+                .unwrap();
+            let status = Status::from_header_map(sent.trailers().unwrap()).unwrap();
+            let mut events = Vec::from_iter(messages(sent.to_bytes()).map(|event| {
+                format!(
                     "{} {} {}",
                     event.r#type, event.resource_version, event.initial_events_end
-                ),
-                Err(status) => format!("{:?} {}", status.code(), status.message()),
-            });
-            let events: Vec<String> = events.collect().await;
+                )
+            }));
+            events.push(format!("{:?} {}", status.code(), status.message()));
             let first = format!("ADDED {first} false");
             let expected = [
                 first.as_str(),
