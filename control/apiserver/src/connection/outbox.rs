@@ -56,7 +56,7 @@ const RESPONSE_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(60);
 /// The most bytes that are handed to hyper at once. With small pieces, hyper buffers less for a
 /// stalled client, and a slow client's progress is noticed sooner.
 const PIECE_BYTES: usize = 64 * 1024;
-/// After this long, a list that waits for its client gives up its seat of API Priority and
+/// After this long, a response that waits for its client gives up its seat of API Priority and
 /// Fairness, so that slow readers cannot occupy a priority level.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The list of responses is split into this many shards, each with its own lock. A request then
@@ -77,11 +77,22 @@ pub(crate) enum LongRunning {
     Proxied,
 }
 
-/// A response extension with a list's seat in its priority level. The seat is held while the body
-/// is sent, because sending is most of a list's cost. Otherwise any number of lists could be in
-/// progress, each with its own buffers.
-#[derive(Clone)]
-pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
+/// A response extension that holds the request's seat in its priority level while a list, or the
+/// initial objects of a watch, are sent. Sending is most of their cost, and otherwise any number of
+/// them could be in progress, each with its own buffers. The seat is freed with the last clone.
+#[derive(Clone, Default)]
+pub(crate) struct Seat(Arc<Mutex<Option<Box<dyn Send>>>>);
+
+impl Seat {
+    pub(crate) fn hold(&self, permit: impl Send + 'static) {
+        *self.0.lock() = Some(Box::new(permit));
+    }
+
+    pub(crate) fn free(&self) {
+        let permit = self.0.lock().take();
+        drop(permit);
+    }
+}
 
 /// One client connection, which all its responses share.
 #[derive(Clone)]
@@ -133,7 +144,7 @@ struct ResponseState {
     /// even if their buffers are shared (`owns_frames`).
     footprint: Footprint,
     unread_bytes: AtomicU64,
-    seat: Mutex<Option<Arc<dyn Send + Sync>>>,
+    seat: Option<Seat>,
     /// The number of live [`PendingData`] guards. Above zero, the response waits for its client.
     pending: AtomicUsize,
     /// When the client last read a piece, or when the response began to wait for the client, in
@@ -219,7 +230,7 @@ impl Outbox {
             holder: response.extensions_mut().remove().unwrap_or_default(),
             footprint,
             unread_bytes: AtomicU64::new(0),
-            seat: Mutex::new(seat.map(|seat| seat.0)),
+            seat,
             pending: AtomicUsize::new(0),
             last_progress: AtomicU64::new(0),
         });
@@ -313,9 +324,11 @@ fn holders_over_share(
 
 impl ResponseState {
     fn free_seat_if_slow(&self) {
-        if self.pending.load(Relaxed) > 0 && self.sending_since.elapsed() >= SEAT_TIMEOUT {
-            let seat = self.seat.lock().take();
-            drop(seat);
+        if self.pending.load(Relaxed) > 0
+            && self.sending_since.elapsed() >= SEAT_TIMEOUT
+            && let Some(seat) = &self.seat
+        {
+            seat.free();
         }
     }
 

@@ -5,9 +5,9 @@
 //! its flow. It gets 429 with Retry-After if that queue is full or the wait times out.
 //!
 //! Follows `apiserver/pkg/util/flowcontrol`. [`config`] reads the cluster's FlowSchemas and
-//! priority levels, and [`fair`] decides which request runs next. Long-running requests (watches,
-//! logs, exec) take no seat, whereas upstream gives them one while they start. Administrators
-//! (`system:masters`) are exempt.
+//! priority levels, and [`fair`] decides which request runs next. A watch holds its seat until it
+//! has sent its initial objects, and other long-running requests (logs, exec) take none.
+//! Administrators (`system:masters`) are exempt.
 
 mod accounts;
 mod config;

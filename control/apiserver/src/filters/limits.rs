@@ -4,8 +4,9 @@
 //! account it is the namespace, and for an anonymous client the address.
 //!
 //! A long-running request, such as a watch or an exec session, holds one of a limited number of
-//! stream slots until its response is complete. Any other request has a deadline, and acquires in
-//! order: memory for its body, memory for decoding, and a seat of API Priority and Fairness.
+//! stream slots until its response is complete. A watch also needs a seat while it starts. Any other
+//! request has a deadline, and acquires in order: memory for its body, memory for decoding, and a
+//! seat of API Priority and Fairness.
 
 mod decoding;
 mod pools;
@@ -20,6 +21,7 @@ use crate::filters::flow::schema::Schema;
 use crate::metrics::{self, Metrics};
 use crate::request::context::RequestContext;
 use crate::request::decoding::DecodingBudgets;
+use crate::request::info::Route;
 use crate::request::offload;
 use caravel_api::ApiError;
 use caravel_store::Store;
@@ -62,17 +64,34 @@ where
     // This is `None` unless the request is long-running or upgrades its connection.
     let slot = pools::open_stream(limits, context, &holder, &mut request)
         .inspect_err(count_termination)?;
+    let classify = || {
+        let snapshot = limits.store.snapshot();
+        limits
+            .flow_control
+            .classify(&snapshot, &context.user, &context.info)
+    };
     if context.is_long_running() {
+        let mut permit = None;
+        if context.info.verb == "watch" {
+            let (schema, is_later_page) = (flow_schema.insert(classify()), false);
+            let wait_for_seat =
+                limits
+                    .flow_control
+                    .enter(schema, &context.user, &context.info, is_later_page);
+            let entered = wait_for_seat.await.inspect_err(count_termination)?;
+            // An aggregated API's watch is admitted here, but is the work of another server.
+            permit = matches!(context.info.route, Route::Kind(..)).then_some(entered);
+        }
         let response = handler(request).await?;
+        // The response has a `Seat` if it begins with initial objects.
+        if let Some(seat) = response.extensions().get::<Seat>() {
+            seat.hold(permit);
+        }
         // The body keeps the slot until it has been sent.
         return Ok(response.map(|stream| body::with_guard(stream, slot)));
     }
     let deadline = timeout::deadline(context)?;
-    let schema = flow_schema.insert(limits.flow_control.classify(
-        &limits.store.snapshot(),
-        &context.user,
-        &context.info,
-    ));
+    let schema = flow_schema.insert(classify());
     let is_later_page = context.info.verb == "list" && context.query.text("continue").is_some();
 
     // The body is read before the seat is taken, so that a slow sender holds no seat.
@@ -115,7 +134,10 @@ where
     let mut response = handled?;
     if context.info.verb == "list" {
         // A list keeps its seat while its body is sent, because sending is most of a list's cost.
-        response.extensions_mut().insert(Seat(Arc::new(seat)));
+        response
+            .extensions_mut()
+            .get_or_insert_default::<Seat>()
+            .hold(seat);
     }
     Ok(response)
 }

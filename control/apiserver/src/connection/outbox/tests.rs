@@ -102,7 +102,8 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
     let seats_held = || Arc::strong_count(&seats) - 1;
     let [mut slow, fast, mut unpolled] = [(); 3].map(|()| {
         let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
-        response.extensions_mut().insert(Seat(seats.clone()));
+        let seat: &mut Seat = response.extensions_mut().get_or_insert_default();
+        seat.hold(seats.clone());
         let response = outbox.send(response, &connection, CancellationToken::new());
         response.unwrap().into_body()
     });

@@ -14,7 +14,7 @@
 use crate::connection::body::{Body, BoxError, Footprint};
 use crate::connection::coalescer::Coalescer;
 use crate::connection::holder::Holder;
-use crate::connection::outbox::LongRunning;
+use crate::connection::outbox::{LongRunning, Seat};
 use crate::connection::rare::poll_only_when_woken;
 use crate::conversion::Converter;
 use crate::encoding::{frame, respond};
@@ -96,6 +96,7 @@ pub(crate) async fn watch(
         ),
         initial: VecDeque::new(),
         end_mark: None,
+        seat: None,
         ready: VecDeque::new(),
         ready_bytes: 0,
         cost_since_yield: 0,
@@ -136,6 +137,7 @@ pub(crate) async fn watch(
             .find(snapshot, &range, usize::MAX)
             .await
             .into();
+        stream.seat = Some(Seat::default());
         stream.end_mark = start.mark_end.then(|| snapshot.revision());
     }
     Ok(stream.response())
@@ -315,6 +317,8 @@ struct Stream {
     initial: VecDeque<Arc<Entry>>,
     /// The revision of the bookmark that follows the initial objects, until it is queued.
     end_mark: Option<Revision>,
+    /// The request's seat in its priority level, until the initial objects are sent.
+    seat: Option<Seat>,
     /// The frames that are encoded, but not sent yet.
     ready: VecDeque<Bytes>,
     /// The bytes in `ready`. Further events stay in the store's ring buffer, which all watches share.
@@ -346,6 +350,7 @@ impl Stream {
             pinned: self.initial.iter().map(|entry| entry.json.len()).sum(),
             ..Footprint::default()
         };
+        let seat = self.seat.clone();
         let frames = futures::stream::unfold(self, |mut stream| async move {
             let batch = stream.next().await?;
             // `Frame` is a chunk of the HTTP body. It carries a whole batch of event frames.
@@ -358,6 +363,9 @@ impl Stream {
         );
         response.extensions_mut().insert(LongRunning::Watch);
         response.extensions_mut().insert(footprint);
+        if let Some(seat) = seat {
+            response.extensions_mut().insert(seat);
+        }
         response
     }
 
@@ -416,6 +424,9 @@ impl Stream {
             // a conversion webhook, and `queue_initial` all others.
             if self.convert_initial().await || self.queue_initial().await {
                 continue;
+            }
+            if let Some(seat) = self.seat.take() {
+                seat.free();
             }
             // 3. Pause if the coalescer asked for that, and then wait for an item from the store.
             if let Some(tick) = self.paused_until.take() {

@@ -223,6 +223,12 @@ mod tests {
             (
                 &node,
                 "GET",
+                "/api/v1/watch/nodes",
+                "system-node-lists system system:node:n1",
+            ),
+            (
+                &node,
+                "GET",
                 "/api/v1/pods",
                 "system-nodes system system:node:n1",
             ),

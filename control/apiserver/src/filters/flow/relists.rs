@@ -1,4 +1,4 @@
-//! Queues the list requests of nodes before they enter their priority level in API Priority and
+//! Queues the lists and watches of nodes before they enter their priority level in API Priority and
 //! Fairness.
 //!
 //! After a server restarts, every watch of every node lists its resource again. The queues of the
@@ -52,15 +52,15 @@ impl Default for Relists {
 }
 
 impl Relists {
-    /// Waits until a list may enter its priority level, if it comes from a node or from a node's
-    /// DNS server or Ingress proxy. For any other request it returns `None` at once.
+    /// Waits until a list or a watch may enter its priority level, if it comes from a node or from a
+    /// node's DNS server or Ingress proxy. For any other request it returns `None` at once.
     pub(super) async fn enter(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
     ) -> Result<Option<Turn<'_>>, TimedOut> {
         let is_node_service = |service| user.as_node_service(service).is_some();
-        if info.verb != "list" {
+        if !matches!(info.verb.as_str(), "list" | "watch") {
             return Ok(None);
         }
         let is_from_node = user.as_node().is_some()

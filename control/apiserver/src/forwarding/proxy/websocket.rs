@@ -3,7 +3,7 @@
 //! apiserver/pkg/endpoints/handlers/watch.go.
 
 use crate::connection::body::{Body, BoxError, empty};
-use crate::connection::outbox::{Connection, Outbox};
+use crate::connection::outbox::{Connection, Outbox, Seat};
 use crate::connection::spawn;
 use crate::connection::streams::StreamSlot;
 use crate::outbound::kubelet::wants_upgrade;
@@ -165,6 +165,10 @@ pub(crate) fn offer(
         Content::Watch if is_json => Framing::Lines,
         Content::Watch => Framing::Prefixed,
     };
+    // The filter that admitted a watch puts its permit into the seat of the response that it gets.
+    if let Some(seat) = response.extensions().get::<Seat>() {
+        handshake = handshake.extension(seat.clone());
+    }
     spawn_sender(outbox, response, &mut request, framing)?;
     handshake.body(empty()).map_err(ApiError::internal)
 }

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, Peer, full_body};
 use caravel_auth::UserInfo;
-use caravel_rpc::cluster::v1::{ListObjectsRequest, ListObjectsResponse, Resource};
+use caravel_rpc::cluster::v1::{
+    ListObjectsRequest, ListObjectsResponse, Resource, WatchObjectsRequest,
+};
 use caravel_store::Store;
 use futures::{FutureExt, StreamExt, stream};
 use http::Request;
@@ -240,5 +242,74 @@ async fn deny_service_external_ips_refuses_only_new_addresses() {
             status,
             "{patch}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_watch_holds_a_seat_until_it_has_sent_its_initial_objects() {
+    let (api, _) = server().await;
+    let everything = json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]});
+    let joe = json!([{"kind": "User", "name": "joe", "apiGroup": "rbac.authorization.k8s.io"}]);
+    let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "a"});
+    for (path, mut object) in [
+        (CONFIG_MAPS, json!({})),
+        (
+            "/apis/rbac.authorization.k8s.io/v1/clusterroles",
+            json!({"rules": [everything]}),
+        ),
+        (
+            "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
+            json!({"roleRef": role, "subjects": joe}),
+        ),
+    ] {
+        object["metadata"]["name"] = "a".into();
+        assert_eq!(
+            as_admin(&api, "POST", path, &object.to_string()).await.0,
+            201
+        );
+    }
+    let occupied_seats = async || {
+        let (_, metrics) = as_admin(&api, "GET", "/metrics", "").await;
+        let lines = metrics.as_str().unwrap().lines();
+        let gauges = lines
+            .filter(|line| line.starts_with("apiserver_flowcontrol_current_executing_requests"));
+        let limited = gauges.filter(|line| !line.contains("exempt"));
+        limited
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap())
+            .sum::<u32>()
+    };
+    let over_http = |query: &str| {
+        let request = Request::get(format!("{CONFIG_MAPS}?watch=true{query}"));
+        request.body(full_body("")).unwrap()
+    };
+    let message = WatchObjectsRequest {
+        resource: Some(Resource {
+            group: String::new(),
+            version: "v1".into(),
+            resource: "configmaps".into(),
+        }),
+        ..Default::default()
+    };
+    let message = full_body([prefix(message.encoded_len()), message.encode_to_vec()].concat());
+    let over_grpc = Request::post("/caravel.cluster.v1.Objects/WatchObjects");
+    let over_grpc = over_grpc.header("content-type", "application/grpc");
+    for (mut request, has_initial_objects) in [
+        (over_http(""), true),
+        (over_grpc.body(message).unwrap(), true),
+        (
+            over_http("&sendInitialEvents=false&resourceVersionMatch=NotOlderThan"),
+            false,
+        ),
+    ] {
+        request
+            .extensions_mut()
+            .insert(UserInfo::new("joe", &["system:authenticated"]));
+        let mut body = api.handle(request).await.into_body();
+        assert_eq!(occupied_seats().await, u32::from(has_initial_objects));
+        if has_initial_objects {
+            body.frame().await.unwrap().unwrap();
+        }
+        assert!(body.frame().now_or_never().is_none());
+        assert_eq!(occupied_seats().await, 0);
     }
 }

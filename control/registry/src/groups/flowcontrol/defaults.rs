@@ -160,7 +160,7 @@ fn rule(subjects: &str, requests: Requests) -> api::PolicyRulesWithSubjects {
         Requests::Probes => (None, paths("get", "/healthz /readyz /livez")),
         Requests::Elections => (Some(vec![leases("get create update")]), None),
         Requests::Endpoints => (Some(vec![resources("*", "", "endpoints", false)]), None),
-        Requests::NodeLists => (Some(vec![resources("list", "", "nodes", true)]), None),
+        Requests::NodeLists => (Some(vec![resources("list watch", "", "nodes", true)]), None),
         Requests::Heartbeats => (
             Some(vec![
                 resources("*", "", "nodes nodes/status", true),
