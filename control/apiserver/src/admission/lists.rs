@@ -97,6 +97,7 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ("AdmissionPolicyParams", Immediate(policy_params::readable)),
     ("PersistentVolumeClaimResize", Immediate(storage::resize)),
     ("DenyServiceExternalIPs", Immediate(external_ips::deny)),
+    ("ExternalIPPermission", Immediate(external_ips::authorize)),
     ("ReservedExternalIPs", Immediate(external_ips::warn)),
 ];
 

@@ -5,6 +5,8 @@
 //!   (ADR 42).
 //! - `warn` reports addresses and ports that are reserved, and that nodes therefore do not route to
 //!   the Service.
+//! - `authorize` requires a permission for each new address, because a Service takes the whole
+//!   cluster's traffic to it (CVE-2020-8554). So does a load balancer's address in the status.
 //! - `deny` is DenyServiceExternalIPs, which is off by default. It refuses new addresses and allows
 //!   existing ones.
 //!
@@ -12,7 +14,9 @@
 
 use crate::admission::network::service_range;
 use crate::admission::{Admission, New, Old};
+use crate::authorization;
 use caravel_api::ApiError;
+use caravel_auth::Attributes;
 use caravel_ingress_rules::CLASS;
 use caravel_net::{Port, node};
 use caravel_store::Index;
@@ -127,20 +131,82 @@ pub(crate) fn deny(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    if !write.inputs.settings.deny_service_external_ips || !write.is("", "services") {
-        return Ok(());
+    if write.inputs.settings.deny_service_external_ips
+        && added(object, old, external_ips).next().is_some()
+    {
+        return Err(write.forbidden("Use of external IPs is denied by admission control"));
     }
-    let before = addresses(old.and_then(|old| old.typed()));
-    let after = addresses(object.as_deref().and_then(|new| new.typed()));
-    if after.is_subset(&before) {
-        return Ok(());
-    }
-    Err(write.forbidden("Use of external IPs is denied by admission control"))
+    Ok(())
 }
 
-fn addresses(service: Option<&Service>) -> HashSet<&String> {
-    let spec = service.and_then(|service| service.spec.as_ref());
-    spec.into_iter()
-        .flat_map(|spec| spec.external_ips.iter().flatten())
+/// The permissions are checked without a namespace, so that the owner of a namespace cannot have them
+/// from a RoleBinding. A rule's `resourceNames` are addresses.
+pub(crate) fn authorize(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let is_status = write.target.subresource == "status";
+    let (field, addresses): (_, Addresses) = if is_status {
+        ("status.loadBalancer.ingress", load_balancer_ips)
+    } else {
+        ("spec.externalIPs", external_ips)
+    };
+    let may = |verb: &str, subresource: &str, name: &str| {
+        let services = Attributes::resource(write.user, verb, "", "services", "");
+        let attributes = services.sub(subresource).named(name);
+        authorization::decide(&write.inputs.store, &attributes).is_allowed()
+    };
+    // A load balancer's controller writes the status of the Services in all namespaces.
+    let is_load_balancer = || {
+        write.user.as_service_account() == Some(("kube-system", "service-controller"))
+            || may("update", "status", "")
+            || may("patch", "status", "")
+    };
+    let mut added = added(object, old, addresses).peekable();
+    if added.peek().is_none()
+        || (is_status && is_load_balancer())
+        || may("create", "externalips", "")
+    {
+        return Ok(());
+    }
+    match added.find(|address| !may("create", "externalips", address)) {
+        None => Ok(()),
+        Some(address) => Err(write.forbidden(format!(
+            "{field}: adding {address} needs a ClusterRoleBinding that lets user {:?} create \"services/externalips\"",
+            write.user.name
+        ))),
+    }
+}
+
+/// Reads the addresses in one field of a Service.
+type Addresses = fn(&Service) -> Vec<&str>;
+
+/// The addresses that the write adds, each once.
+fn added<'a>(
+    object: &'a New<'_>,
+    old: Old<'a>,
+    addresses: Addresses,
+) -> impl Iterator<Item = &'a str> {
+    let old = old.and_then(|old| old.typed::<Service>());
+    let new = object.as_deref().and_then(|new| new.typed::<Service>());
+    let mut known: HashSet<&str> = old.into_iter().flat_map(addresses).collect();
+    let all = new.into_iter().flat_map(addresses);
+    all.filter(move |address| known.insert(*address))
+}
+
+fn external_ips(service: &Service) -> Vec<&str> {
+    let addresses = service.spec.iter().flat_map(|spec| &spec.external_ips);
+    addresses.flatten().map(String::as_str).collect()
+}
+
+fn load_balancer_ips(service: &Service) -> Vec<&str> {
+    let balancer = service
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
+    let ingress = balancer.flat_map(|balancer| &balancer.ingress).flatten();
+    ingress
+        .filter_map(|ingress| ingress.ip.as_deref())
         .collect()
 }

@@ -50,6 +50,37 @@ async fn post_as(api: &Arc<ApiServer>, user: UserInfo, path: &str, object: Value
     )
 }
 
+/// The status code of a merge patch by `user`.
+async fn patch_as(api: &Arc<ApiServer>, user: UserInfo, path: &str, patch: &Value) -> u16 {
+    let request = http::Request::patch(path)
+        .header("content-type", "application/merge-patch+json")
+        .extension(user);
+    let request = request.body(full_body(patch.to_string())).unwrap();
+    api.handle(request).await.status().as_u16()
+}
+
+fn tenant() -> UserInfo {
+    UserInfo::new("tenant", &["system:authenticated"])
+}
+
+/// Gives [`tenant`] the RBAC `rule` in a namespace, or in the whole cluster if that is empty.
+async fn grant(api: &Arc<ApiServer>, namespace: &str, rule: Value) {
+    const GROUP: &str = "rbac.authorization.k8s.io";
+    let metadata = json!({"generateName": "a"});
+    let roles = format!("/apis/{GROUP}/v1/clusterroles");
+    let role = create(api, &roles, json!({"metadata": metadata, "rules": [rule]})).await;
+    let bindings = match namespace {
+        "" => format!("/apis/{GROUP}/v1/clusterrolebindings"),
+        _ => format!("/apis/{GROUP}/v1/namespaces/{namespace}/rolebindings"),
+    };
+    let binding = json!({
+        "metadata": metadata,
+        "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": role["metadata"]["name"]},
+        "subjects": [{"apiGroup": GROUP, "kind": "User", "name": "tenant"}],
+    });
+    create(api, &bindings, binding).await;
+}
+
 fn admin() -> UserInfo {
     UserInfo::new("admin", &["system:masters"])
 }

@@ -103,3 +103,56 @@ async fn a_reserved_external_ip_is_accepted_with_a_warning() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_new_external_ip_needs_a_permission_in_the_whole_cluster() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    let api = api().await;
+    grant(
+        &api,
+        "default",
+        json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}),
+    )
+    .await;
+    let one_address = json!({"verbs": ["create"], "apiGroups": [""], "resources": ["services/externalips"], "resourceNames": ["192.0.2.2"]});
+    grant(&api, "", one_address).await;
+    let service = json!({"metadata": {"name": "a"}, "spec": {"externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]}});
+    assert_eq!(
+        post_as(&api, tenant(), SERVICES, service.clone()).await.0,
+        403
+    );
+    create(&api, SERVICES, service).await;
+    // The patches apply in order, so the last adds back an address that was removed.
+    for (spec, expected) in [
+        (
+            json!({"selector": {"app": "a"}, "type": "LoadBalancer"}),
+            200,
+        ),
+        (
+            json!({"externalIPs": ["192.0.2.1", "192.0.2.2", "192.0.2.3"]}),
+            403,
+        ),
+        (json!({"externalIPs": ["192.0.2.2", "192.0.2.1"]}), 200),
+        (json!({"externalIPs": null}), 200),
+        (json!({"externalIPs": ["192.0.2.1"]}), 403),
+    ] {
+        let status = patch_as(
+            &api,
+            tenant(),
+            &format!("{SERVICES}/a"),
+            &json!({"spec": spec}),
+        )
+        .await;
+        assert_eq!(status, expected, "{spec}");
+    }
+    let path = format!("{SERVICES}/a/status");
+    let balanced = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+    assert_eq!(patch_as(&api, tenant(), &path, &balanced).await, 403);
+    grant(
+        &api,
+        "",
+        json!({"verbs": ["update"], "apiGroups": [""], "resources": ["services/status"]}),
+    )
+    .await;
+    assert_eq!(patch_as(&api, tenant(), &path, &balanced).await, 200);
+}
