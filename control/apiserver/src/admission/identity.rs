@@ -4,6 +4,7 @@
 pub mod bootstrap_token;
 pub mod certificates;
 pub mod legacy_token;
+pub mod monitors;
 pub mod mountable_secrets;
 pub mod policy_params;
 pub mod rbac_escalation;

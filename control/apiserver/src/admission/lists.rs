@@ -6,7 +6,7 @@
 //! `admission.Attributes`), and the new and the old object.
 
 use super::identity::{
-    legacy_token, mountable_secrets, policy_params, rbac_escalation, service_account,
+    legacy_token, monitors, mountable_secrets, policy_params, rbac_escalation, service_account,
 };
 use super::network::{allocate, external_ips, ingress, ingress_claims};
 use super::nodes::{node, node_addresses, pod_ranges, wireguard_keys};
@@ -95,6 +95,7 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ),
     ("RBACEscalation", Immediate(rbac_escalation::escalation)),
     ("AdmissionPolicyParams", Immediate(policy_params::readable)),
+    ("MonitorPermissions", Immediate(monitors::authorize)),
     ("PersistentVolumeClaimResize", Immediate(storage::resize)),
     ("DenyServiceExternalIPs", Immediate(external_ips::deny)),
     ("ExternalIPPermission", Immediate(external_ips::authorize)),

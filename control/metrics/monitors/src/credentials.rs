@@ -65,8 +65,24 @@ impl CredentialSettings {
         })
     }
 
+    pub fn references(&self) -> Vec<&Reference> {
+        let mut all = Vec::from_iter(self.tls.iter().flat_map(TlsSettings::references));
+        match &self.authorization {
+            None => {}
+            Some(Authorization::Basic(user, password)) => all.extend(user.iter().chain(password)),
+            Some(Authorization::Token(_, token)) => all.push(token),
+            Some(Authorization::OAuth2(oauth2)) => all.extend(oauth2.references()),
+        }
+        all
+    }
+
     pub fn has_references(&self) -> bool {
-        self.authorization.is_some() || self.tls.as_ref().is_some_and(TlsSettings::has_references)
+        self.authenticates() || !self.references().is_empty()
+    }
+
+    /// Whether a scrape presents credentials to the pod. A CA certificate stays on the node.
+    pub fn authenticates(&self) -> bool {
+        self.authorization.is_some() || self.tls.as_ref().is_some_and(TlsSettings::has_identity)
     }
 
     /// Looks up the referenced Secrets and ConfigMaps in the monitor's `namespace`.

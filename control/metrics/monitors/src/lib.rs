@@ -11,6 +11,7 @@ mod fields;
 mod monitor;
 mod oauth2;
 mod port;
+mod reach;
 mod reference;
 mod selection;
 mod stored;
@@ -21,4 +22,5 @@ mod tls;
 mod units;
 
 pub use fields::Finding;
+pub use reach::{Reach, is_monitor};
 pub use selection::{Monitors, Selection};

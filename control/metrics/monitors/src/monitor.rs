@@ -77,20 +77,14 @@ impl Monitor {
         let is_service_monitor = kind == "ServiceMonitor";
         let selector: Option<LabelSelector> = spec.take("selector")?;
         let selector = selector.ok_or_else(|| spec.invalid("selector", "Required value"))?;
-        let mut scope = spec.take_object("namespaceSelector")?;
-        let any: bool = scope.take("any")?;
-        let mut namespaces: BTreeSet<String> = scope.take("matchNames")?;
-        scope.report_remaining(findings)?;
-        if namespaces.is_empty() {
-            namespaces.insert(namespace.into());
-        }
+        let namespaces = read_namespaces(&mut spec, namespace, findings)?;
         let mut monitor = Self {
             is_service_monitor,
             namespace: namespace.into(),
             name: format!("{namespace}/{name}"),
             selector: Selector::from_label_selector(Some(&selector))
                 .map_err(|error| spec.invalid("selector", error))?,
-            namespaces: (!any).then_some(namespaces),
+            namespaces,
             job_label: spec.take("jobLabel")?,
             service_labels: if is_service_monitor {
                 spec.take("targetLabels")?
@@ -111,16 +105,12 @@ impl Monitor {
             }),
             ..Monitored::default()
         };
-        let (list_field, job_prefix) = if is_service_monitor {
-            ("endpoints", "serviceMonitor")
+        let job_prefix = if is_service_monitor {
+            "serviceMonitor"
         } else {
-            ("podMetricsEndpoints", "podMonitor")
+            "podMonitor"
         };
-        for (index, fields) in spec
-            .take_list(list_field, MAX_ENDPOINTS)?
-            .into_iter()
-            .enumerate()
-        {
+        for (index, fields) in read_endpoints(&mut spec, kind)?.into_iter().enumerate() {
             let job = format!("{job_prefix}/{namespace}/{name}/{index}");
             match Endpoint::read(fields, is_service_monitor, job, template.clone(), findings) {
                 Ok(endpoint) => monitor.endpoints.push(endpoint),
@@ -130,6 +120,30 @@ impl Monitor {
         spec.report_remaining(findings)?;
         Ok(monitor)
     }
+}
+
+/// Returns the namespaces in which a monitor of `own_namespace` selects. `None` means all.
+pub(crate) fn read_namespaces(
+    spec: &mut Fields,
+    own_namespace: &str,
+    findings: &mut Vec<Finding>,
+) -> Result<Option<BTreeSet<String>>, MonitorError> {
+    let mut scope = spec.take_object("namespaceSelector")?;
+    let any: bool = scope.take("any")?;
+    let mut namespaces: BTreeSet<String> = scope.take("matchNames")?;
+    scope.report_remaining(findings)?;
+    if namespaces.is_empty() {
+        namespaces.insert(own_namespace.into());
+    }
+    Ok((!any).then_some(namespaces))
+}
+
+pub(crate) fn read_endpoints(spec: &mut Fields, kind: &str) -> Result<Vec<Fields>, MonitorError> {
+    let field = match kind {
+        "ServiceMonitor" => "endpoints",
+        _ => "podMetricsEndpoints",
+    };
+    spec.take_list(field, MAX_ENDPOINTS)
 }
 
 impl Endpoint {

@@ -56,6 +56,11 @@ impl OAuth2 {
         Ok(Some(oauth2))
     }
 
+    pub fn references(&self) -> impl Iterator<Item = &Reference> {
+        let client = self.client_id.iter().chain(&self.client_secret);
+        client.chain(self.tls.iter().flat_map(TlsSettings::references))
+    }
+
     /// Builds the token request. It looks up a ready pod of the Service, and the referenced Secrets
     /// and ConfigMaps, in the monitor's namespace.
     pub fn resolve(&self, namespace: &dyn Namespace) -> Result<TokenRequest, MonitorError> {

@@ -82,6 +82,15 @@ impl Reference {
         }))
     }
 
+    /// The resource and the name of the referenced object.
+    pub fn object(&self) -> (&'static str, String) {
+        let resource = match self.source {
+            Source::Secret => "secrets",
+            Source::ConfigMap => "configmaps",
+        };
+        (resource, self.selector.name.clone())
+    }
+
     pub fn value(&self, namespace: &dyn Namespace) -> Result<Vec<u8>, MonitorError> {
         let KeySelector { name, key } = &self.selector;
         match namespace.value(self.source, name, key) {

@@ -25,7 +25,8 @@ use crate::reference::{Namespace, is_mirror};
 use crate::stored::StoredNamespace;
 use crate::target::Target;
 
-const GROUP: &str = "monitoring.coreos.com";
+pub(crate) const GROUP: &str = "monitoring.coreos.com";
+pub(crate) const RESOURCES: [&str; 2] = ["servicemonitors", "podmonitors"];
 const MAX_MONITORS: usize = 1000;
 /// The memory limit for the compiled relabelings of all monitors. A relabeling is a Prometheus rule
 /// that uses a regular expression to rewrite a target's labels, or to drop the target.
@@ -84,7 +85,7 @@ impl Monitors {
     /// 4. `enforce_node_limits` drops the targets that do not fit on their node.
     pub fn select(&mut self, snapshot: &Snapshot) -> Selection {
         let kinds = snapshot.catalog();
-        let resource_types = ["servicemonitors", "podmonitors"]
+        let resource_types = RESOURCES
             .into_iter()
             .filter_map(|plural| kinds.by_resource(GROUP, "v1", plural));
         let mut all: Vec<_> = resource_types
@@ -310,11 +311,11 @@ impl Selection {
             .copied()
             .unwrap_or_default();
         'endpoints: for (endpoint, credentials) in &resolved.endpoints {
-            // Credentials from Secrets or ConfigMaps are never sent to a static pod, which appears
-            // in the API as a mirror pod.
-            if is_mirror(pod) && endpoint.credentials.has_references() {
-                let refusal = MonitorError::field(&endpoint.field, TargetError::MirrorPod);
-                findings.insert(Finding::skipped(refusal));
+            if let Err(refusal) = check_recipient(endpoint, namespace, pod) {
+                findings.insert(Finding::skipped(MonitorError::field(
+                    &endpoint.field,
+                    refusal,
+                )));
                 continue;
             }
             let ports = port::locate(&endpoint.port, service, pod);
@@ -415,6 +416,19 @@ impl Selection {
     }
 }
 
+/// Checks that `pod` may get the credentials of an endpoint of a monitor in `namespace`.
+fn check_recipient(endpoint: &Endpoint, namespace: &str, pod: &Pod) -> Result<(), TargetError> {
+    // A static pod appears in the API as a mirror pod.
+    if is_mirror(pod) && endpoint.credentials.has_references() {
+        return Err(TargetError::MirrorPod);
+    }
+    // Anybody who can create a pod in a selected namespace can give it the selected labels.
+    if pod.metadata.namespace() != namespace && endpoint.credentials.authenticates() {
+        return Err(TargetError::OtherNamespace);
+    }
+    Ok(())
+}
+
 /// Why a selected target is not scraped.
 #[derive(Debug, thiserror::Error)]
 enum TargetError {
@@ -426,6 +440,8 @@ enum TargetError {
     TooMuchWork,
     #[error("credentials are not sent to static pods")]
     MirrorPod,
+    #[error("credentials are not sent to pods of other namespaces: create the monitor in theirs")]
+    OtherNamespace,
     #[error(
         "the pods' namespace has used up its share of a node's {MAX_BYTES_PER_NODE} bytes of targets"
     )]

@@ -416,6 +416,41 @@ fn a_mirror_pod_gets_no_credentials() {
 }
 
 #[test]
+fn credentials_stay_in_the_monitors_namespace() {
+    let key = json!({"name": SECRET, "key": "k"});
+    for (endpoint, is_scraped) in [
+        (json!({"bearerTokenSecret": key}), false),
+        (json!({"basicAuth": {"password": key}}), false),
+        (
+            json!({"tlsConfig": {"cert": {"secret": key}, "keySecret": key}}),
+            false,
+        ),
+        (json!({"tlsConfig": {"ca": {"secret": key}}}), true),
+    ] {
+        let spec = json!({"selector": {}, "podMetricsEndpoints": [endpoint]});
+        assert!(outcome("PodMonitor", &spec).starts_with(":8080/metrics"));
+        let got = outcome_in("other", "PodMonitor", &spec);
+        assert_eq!(got.contains(":8080/metrics"), is_scraped, "{got}");
+    }
+}
+
+#[test]
+fn the_reach_of_a_monitor_has_every_reference() {
+    let key = |name: &str| json!({"name": name, "key": "k"});
+    let tls = |names: [&str; 3]| json!({"ca": {"configMap": key(names[0])}, "cert": {"secret": key(names[1])}, "keySecret": key(names[2])});
+    let spec = json!({"endpoints": [
+        {"basicAuth": {"username": key("a"), "password": key("b")}, "tlsConfig": tls(["c", "d", "e"])},
+        {"bearerTokenSecret": key("f")},
+        {"authorization": {"credentials": key("g")}},
+        {"oauth2": {"tokenUrl": "http://login", "clientId": {"secret": key("h")}, "clientSecret": key("i"), "tlsConfig": tls(["j", "k", "l"])}},
+    ]});
+    let objects = crate::Reach::of("ServiceMonitor", "shop", &spec).objects;
+    let names: String = objects.into_iter().map(|(_, name)| name).collect();
+    // The two ConfigMaps sort first.
+    assert_eq!(names, "cjabdefghikl");
+}
+
+#[test]
 fn relabeling_is_bounded_for_each_target_and_namespace() {
     // Each `grow` makes the label `a` 100 times as long, so its 10 bytes would become 100,000.
     let grow = json!({"sourceLabels": ["a"], "targetLabel": "a", "replacement": "$1".repeat(100)});

@@ -40,8 +40,15 @@ impl TlsSettings {
         Ok(Some(settings))
     }
 
-    pub fn has_references(&self) -> bool {
-        self.ca.is_some() || self.identity.is_some()
+    pub fn references(&self) -> impl Iterator<Item = &Reference> {
+        let identity = self.identity.iter();
+        identity
+            .flat_map(|(certificate, key)| [certificate, key])
+            .chain(&self.ca)
+    }
+
+    pub fn has_identity(&self) -> bool {
+        self.identity.is_some()
     }
 
     /// Reads the referenced values from `namespace`. Without settings, the target's certificate is

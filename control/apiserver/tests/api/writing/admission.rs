@@ -3,6 +3,7 @@
 
 mod conversion;
 mod ingresses;
+mod monitors;
 mod network;
 mod policies;
 mod webhook_server;
