@@ -184,11 +184,12 @@ printf '"%2000000s"' '' > "$dir/two/jwk"
 configure 'it["jwt"].append(b)
 b["issuer"] |= {"audiences": ["a", "b"], "audienceMatchPolicy": "MatchAny", "discoveryURL": b["issuer"]["url"] + "/.well-known/openid-configuration"}
 b["claimMappings"] = {"username": {"expression": "\"two:\" + claims.sub"}, "groups": {"expression": "claims.groups"}}
-b["userValidationRules"] = [{"expression": "user.groups.all(g, !g.startsWith(\"system:\"))", "message": "reserved group"}]'
+b["userValidationRules"] = [{"expression": "user.groups.all(g, g != \"system:masters\")", "message": "reserved group"}]'
 eventually 60 logged 'the response is larger than'
 mv "$dir/jwk" "$dir/two/jwk"
 eventually 60 shows 'two:1001 ["x",' whoami "$other"
 rejected "$(IDP=two provider token '{"aud": "a", "groups": ["system:masters"]}')" 'reserved group'
+lacks system:nodes whoami "$(IDP=two provider token '{"aud": "a", "groups": ["system:nodes"]}')"
 is "$(code /api --header "Authorization: Bearer $(IDP=two provider token "{\"iss\": \"$issuer\"}")")" 401 "another issuer's key"
 configure 'del a["claimMappings"]["username"]["prefix"]'
 eventually 60 logged 'jwt[0].claimMappings.username.prefix: Required value'

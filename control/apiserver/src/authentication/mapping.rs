@@ -5,11 +5,13 @@
 
 use super::expression::Expression;
 use caravel_auth::UserInfo;
-use caravel_auth::user::{AUTHENTICATED, UNAUTHENTICATED};
+use caravel_auth::user::AUTHENTICATED;
 use caravel_cel::{Budget, Value};
 use serde_json::{Value as Json, json};
 
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+/// The start of the names of the cluster's own users and groups, to which it grants permissions.
+const RESERVED_PREFIX: &str = "system:";
 const NOT_STRINGS_ERROR: &str = "expression must return a string or a list of strings";
 
 /// Where one attribute of the user comes from.
@@ -77,10 +79,16 @@ impl Mapping {
         let mapped = json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
         check(&self.user_rules, &mapped, budget)
             .map_err(|why| format!("error evaluating user info validation rule: {why}"))?;
-        if !(user.is_anonymous() || user.in_group(AUTHENTICATED) || user.in_group(UNAUTHENTICATED))
-        {
-            user.groups.push(AUTHENTICATED.to_owned());
+        // Whoever can choose a name at the provider must not get the permissions of such a name.
+        if user.name.starts_with(RESERVED_PREFIX) {
+            return Err(format!(
+                "the username {:?} is reserved for the cluster",
+                user.name
+            ));
         }
+        user.groups
+            .retain(|group| !group.starts_with(RESERVED_PREFIX));
+        user.groups.push(AUTHENTICATED.to_owned());
         Ok(user)
     }
 

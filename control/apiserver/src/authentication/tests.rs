@@ -115,6 +115,7 @@ fn claims_become_a_user() {
         "claimValidationRules: [{expression: 'claims.exp - claims.iat <= 600', message: too long}],
          userValidationRules: [{expression: \"user.groups.all(g, !g.startsWith('system:'))\", message: reserved}]",
     );
+    let unprefixed = jwt(&format!("{BY_SUB}, groups: {{claim: g, prefix: ''}}"), "");
     let required = jwt(
         BY_SUB,
         "claimValidationRules: [{claim: hd, requiredValue: x}]",
@@ -132,6 +133,8 @@ fn claims_become_a_user() {
         (&groups, json!({}), "p:1 1 system:authenticated {}"),
         (&groups, json!({"g": [1]}), "parse groups claim \"g\""),
         (&groups, json!({"_claim_names": {"g": "s"}}), "distributed claim"),
+        (&unprefixed, json!({"g": ["system:masters", "a", "system:nodes"]}), "p:1  a,system:authenticated {}"),
+        (&email, json!({"email": "system:kube-controller-manager"}), "is reserved"),
         (&cel, json!({}), "j@x n a,b,system:authenticated {}"),
         (&cel, json!({"a": "v"}), "{\"x.io/a\": [\"v\"]}"),
         (&cel, json!({"a": 1}), "must return a string or a list of strings"),
