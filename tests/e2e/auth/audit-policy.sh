@@ -46,6 +46,10 @@ is "$(audited create hidden 'it["level"], "requestObject" in it')" "('Metadata',
 is "$(audited create shown 'it["requestObject"]["data"], it["responseObject"]["data"], "managedFields" in str(it)')" "({'color': 'blue'}, {'color': 'blue'}, False)"
 is "$(audited create large 'it["annotations"]["audit.k8s.io/truncated"], "requestObject" in it')" "('true', False)"
 grep -q '"requestURI":"/caravel.cluster.v1.Join/SignNode"' "$dir/audit.log" || die "the node's join is not audited"
+# This is a gRPC message with only the token's ID, `abcdef`.
+printf '\0\0\0\0\10\n\6abcdef' | curl --silent --insecure --noproxy '*' --http2 --header 'content-type: application/grpc' --data-binary @- \
+  "$(kubectl config view --minify --output 'jsonpath={..server}')/caravel.cluster.v1.Join/SignNode"
+eventually 30 grep -E 'Join/SignNode.*"code":40[13]' "$dir/audit.log"
 for absent in system:node: RequestReceived\" "$(printf hunter2 | base64)"; do
   if grep -qF -- "$absent" "$dir/audit.log"; then die "the audit log has $absent"; fi
 done

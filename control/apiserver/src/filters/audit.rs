@@ -4,9 +4,10 @@
 //!
 //! Follows `apiserver/pkg/audit` and its log backend. An [`AuditContext`] accompanies each request,
 //! and writes a *record*, which is one line of the log. It does so even if the client disconnects
-//! or the handler panics. Records wait in a bounded queue for the thread that writes them
-//! ([`file`]). If the queue is full, a request waits briefly; after that its record is dropped and
-//! counted.
+//! or the handler panics. Records wait in a queue for the thread that writes them ([`file`]).
+//!
+//! While the queue is full, requests wait before they run, and are refused if that takes too long.
+//! The records of a request that runs are always queued, so open requests bound the excess.
 
 mod bodies;
 mod event;
@@ -17,8 +18,10 @@ pub(crate) mod spawn;
 use crate::connection::body::{self, Body};
 use crate::connection::holder::Holder;
 use crate::connection::peer::Peer;
+use crate::connection::retry_after::too_many_requests;
 use crate::request::context::RequestContext;
 use bodies::{Captured, Truncated};
+use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
 use caravel_exporter::warnings::Warning;
@@ -32,14 +35,14 @@ use serde_json::value::RawValue;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
-/// The most records that wait to be written.
+/// The queue is full while this many records wait to be written.
 pub(crate) const MAX_QUEUED_RECORDS: usize = 4_096;
 /// The most bytes of request and response bodies in all queued records.
 const MAX_QUEUED_BODY_BYTES: usize = 32 << 20;
-/// How long a request waits for space in the queue before its record is dropped.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for space in the queue before it is refused.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long shutdown waits for the last records to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -77,7 +80,9 @@ pub(crate) enum Job {
 /// The queue of records. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Log {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::UnboundedSender<Job>,
+    /// The number of records in `jobs`.
+    queued: watch::Sender<usize>,
     policy: Option<Arc<AuditPolicy>>,
     /// Limits the bytes of bodies in queued records. When the pool is full, the `Holder` (a user or
     /// namespace) with the most bytes gets no more bodies recorded. The limit is soft: if the pool
@@ -98,7 +103,7 @@ impl Log {
     pub(crate) fn new(
         registry: &Registry,
         policy: Option<Arc<AuditPolicy>>,
-    ) -> Result<(Self, mpsc::Receiver<Job>, IntCounter), MetricsError> {
+    ) -> Result<(Self, mpsc::UnboundedReceiver<Job>, IntCounter), MetricsError> {
         let register_error = MetricsError::Register;
         let events = IntCounter::new(
             "apiserver_audit_event_total",
@@ -116,9 +121,10 @@ impl Log {
         registry.register(events.clone())?;
         registry.register(errors.clone())?;
         let errors = errors.with_label_values(&["log"]);
-        let (jobs, queue) = mpsc::channel(MAX_QUEUED_RECORDS);
+        let (jobs, queue) = mpsc::unbounded_channel();
         let log = Self {
             jobs,
+            queued: watch::Sender::new(0),
             policy,
             body_bytes: Pool::new(MAX_QUEUED_BODY_BYTES),
             events,
@@ -127,23 +133,30 @@ impl Log {
         Ok((log, queue, errors))
     }
 
-    async fn write(&self, line: Job) {
-        self.events.inc();
-        match self.jobs.try_send(line) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(job)) => {
-                if self.jobs.send_timeout(job, QUEUE_TIMEOUT).await.is_err() {
-                    self.errors.inc();
-                }
-            }
-            Err(mpsc::error::TrySendError::Closed(_)) => self.errors.inc(),
-        }
+    fn has_room(&self) -> bool {
+        *self.queued.borrow() < MAX_QUEUED_RECORDS
     }
 
-    /// Queues a record without waiting, for use in `Drop`.
-    fn write_now(&self, line: Job) {
+    /// Waits up to [`QUEUE_TIMEOUT`] until the queue is not full. Returns whether it has room.
+    async fn wait_for_room(&self) -> bool {
+        if self.has_room() {
+            return true;
+        }
+        let mut queued = self.queued.subscribe();
+        let room = queued.wait_for(|queued| *queued < MAX_QUEUED_RECORDS);
+        Box::pin(tokio::time::timeout(QUEUE_TIMEOUT, room))
+            .await
+            .is_ok()
+    }
+
+    /// Queues a record. That of a request which has not run is dropped if the queue is full.
+    fn write(&self, line: Job, may_have_run: bool) {
         self.events.inc();
-        if self.jobs.try_send(line).is_err() {
+        if !may_have_run && !self.has_room() {
+            return self.errors.inc();
+        }
+        self.queued.send_modify(|queued| *queued += 1);
+        if self.jobs.send(line).is_err() {
             self.errors.inc();
         }
     }
@@ -152,7 +165,7 @@ impl Log {
     pub(crate) async fn flush(&self) {
         let (done, written) = oneshot::channel();
         let flushed = async {
-            if self.jobs.send(Job::Flush(done)).await.is_ok() {
+            if self.jobs.send(Job::Flush(done)).is_ok() {
                 let _ = written.await;
             }
         };
@@ -182,6 +195,8 @@ struct PendingEvent {
     /// The policy's decision for this request: the level, and the stages and fields to omit.
     verdict: Verdict,
     holder: Holder,
+    /// Whether the queue had room when the request waited for it. It is `None` before that wait.
+    had_room: Option<bool>,
     /// The copies of the request's and the response's body, if the level records them.
     request: Option<Captured>,
     response: Option<Captured>,
@@ -245,9 +260,24 @@ impl PendingEvent {
         Some(json)
     }
 
+    /// Waits once for room in the queue, unless the policy records nothing of this request. Returns
+    /// whether the request may run.
+    async fn wait_for_room(&mut self) -> bool {
+        if self.verdict.level != Level::None && self.had_room.is_none() {
+            self.had_room = Some(self.log.wait_for_room().await);
+        }
+        self.had_room != Some(false)
+    }
+
     async fn write(&mut self, stage: Stage) {
+        // Only a request that has failed before or in authentication has not waited yet.
+        self.wait_for_room().await;
+        self.write_now(stage);
+    }
+
+    fn write_now(&mut self, stage: Stage) {
         if let Some(record) = self.record(stage) {
-            self.log.write(record).await;
+            self.log.write(record, self.had_room == Some(true));
         }
     }
 
@@ -280,6 +310,7 @@ impl AuditContext {
                 event,
                 verdict: Verdict::DEFAULT,
                 holder: Holder::Server,
+                had_room: None,
                 request: None,
                 response: None,
             });
@@ -297,13 +328,22 @@ impl AuditContext {
     }
 
     /// Records the authenticated user, and selects the policy's rule for that user. Impersonation does not change the rule.
-    pub(crate) async fn authenticated(&mut self, context: &RequestContext) {
+    ///
+    /// # Errors
+    /// 429 if the queue stays full. The request must then not run.
+    pub(crate) async fn authenticated(&mut self, context: &RequestContext) -> Result<(), ApiError> {
         if let Some(pending) = &mut self.0 {
             pending.event.set_user(&context.user);
             pending.holder = context.holder();
             pending.apply_policy(Some(&context.user), context);
-            pending.write(Stage::RequestReceived).await;
+            if !pending.wait_for_room().await {
+                let mut error = too_many_requests(1);
+                error.message = "the audit log's disk is too slow to record this request".into();
+                return Err(error);
+            }
+            pending.write_now(Stage::RequestReceived);
         }
+        Ok(())
     }
 
     /// Starts to capture the request's body, if the policy records it.
@@ -397,8 +437,8 @@ impl AuditContext {
 }
 
 impl AuditContext {
-    /// Records that the server accepted a gRPC call, or a node's request to open a tunnel. There is
-    /// no later record, because the end of the call cannot be observed here.
+    /// Records that a gRPC call has responded without an error. There is no later record, although
+    /// a stream may go on.
     pub(crate) async fn record_call_start(mut self) {
         if let Some(mut pending) = self.0.take() {
             pending.event.set_outcome(200, &Outcome::Responded);
@@ -409,10 +449,8 @@ impl AuditContext {
 
 impl Drop for AuditContext {
     fn drop(&mut self) {
-        if let Some(mut pending) = self.0.take()
-            && let Some(record) = pending.record(Stage::ResponseComplete)
-        {
-            pending.log.write_now(record);
+        if let Some(mut pending) = self.0.take() {
+            pending.write_now(Stage::ResponseComplete);
         }
     }
 }
@@ -426,10 +464,12 @@ pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
 ) -> Result<(Log, Writer), E> {
     let file = file::Rotating::open(settings).map_err(unwritable)?;
     let (log, queue, errors) = Log::new(registry, settings.policy.clone())?;
+    let queued = log.queued.clone();
     Ok((
         log,
         Writer {
             queue,
+            queued,
             file,
             errors,
             warning: None,
@@ -439,7 +479,8 @@ pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
 
 /// Writes queued records until all senders are dropped. It blocks, so it needs a thread of its own.
 pub(crate) struct Writer {
-    queue: mpsc::Receiver<Job>,
+    queue: mpsc::UnboundedReceiver<Job>,
+    queued: watch::Sender<usize>,
     file: file::Rotating,
     errors: IntCounter,
     /// The warning to the operator that the log cannot be written. It shows until it is dropped.
@@ -451,7 +492,7 @@ impl Writer {
         let mut batch = Vec::new();
         while self.queue.blocking_recv_many(&mut batch, 256) > 0 {
             let mut flush_requests = Vec::new();
-            let errors_before = self.errors.get();
+            let (errors_before, jobs) = (self.errors.get(), batch.len());
             for job in batch.drain(..) {
                 match job {
                     Job::Line(line, _permits) => self.write(&line),
@@ -459,6 +500,8 @@ impl Writer {
                 }
             }
             self.flush();
+            let records = jobs - flush_requests.len();
+            self.queued.send_modify(|queued| *queued -= records);
             // Withdraw the warning if the whole batch was written without an error.
             if self.errors.get() == errors_before {
                 self.warning = None;
@@ -498,36 +541,4 @@ impl Writer {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// After one user has filled the pool for bodies, another user's record still has its body.
-    #[tokio::test]
-    async fn one_users_audit_backlog_does_not_drop_bodies_from_other_users_records() {
-        let store = caravel_store::Store::memory().await.unwrap();
-        let (log, _queue, _) = Log::new(&Registry::new(), None).unwrap();
-        // Returns the record of one request, or `None` if its body was left out.
-        let record = async |user: &str| {
-            let json = format!(r#"{{"text":"{}"}}"#, "x".repeat(250_000));
-            let request =
-                Request::post("/api/v1/namespaces").header("content-type", "application/json");
-            let mut request = request.body(body::full(json)).unwrap();
-            let mut context = RequestContext::new(&store, &request);
-            context.user = UserInfo::new(user, &[]);
-            let mut audit = AuditContext::begin(Some(&log), &context, &request);
-            audit.authenticated(&context).await;
-            let mut pending = audit.0.take().unwrap();
-            pending.request = Some(Captured::of_request(&mut request));
-            body::read(request.into_body()).await.unwrap();
-            let record = pending.record(Stage::ResponseComplete);
-            pending.event.request_object.is_some().then_some(record)
-        };
-        let mut queued = Vec::new();
-        while let Some(record) = record("greedy").await {
-            queued.push(record);
-        }
-        // Each body has 250,011 bytes, including the JSON around the text.
-        assert_eq!(queued.len(), MAX_QUEUED_BODY_BYTES / 250_011);
-        assert!(record("other").await.is_some());
-    }
-}
+mod tests;

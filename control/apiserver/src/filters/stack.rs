@@ -57,7 +57,7 @@ async fn run(
 ) -> Result<Response<Body>, ApiError> {
     // The sign-in endpoints are for users who have no credentials yet, so they skip the filters.
     if sign_in::serves(&context.info.path) {
-        audit_context.authenticated(context).await;
+        audit_context.authenticated(context).await?;
         return Box::pin(sign_in::serve(&stack.sign_in, context, request)).await;
     }
     admit(stack, context, audit_context, &mut request).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn admit(
 ) -> Result<(), ApiError> {
     uri::limit(request)?;
     authentication::authenticate(&stack.authenticators, context, request.extensions()).await?;
-    audit_context.authenticated(context).await;
+    audit_context.authenticated(context).await?;
     impersonation::impersonate(&stack.store, context, audit_context)?;
     authorization::authorize(&stack.store, context, audit_context)
 }

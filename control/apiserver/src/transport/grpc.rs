@@ -124,13 +124,36 @@ async fn respond(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
         return refused(Status::unimplemented("this server offers no gRPC services"));
     };
     let mut context = stack::context(&grpc.stack, &request);
-    let limit = match admit(grpc, &mut context, &mut request).await {
+    // An Objects call is audited as the HTTP request that it becomes, and Health is not audited.
+    let path = request.uri().path();
+    let is_audited = !path.starts_with(HEALTH) && !path.starts_with(OBJECTS);
+    let log = grpc.stack.audit.as_ref().filter(|_| is_audited);
+    let mut audit_context = AuditContext::begin(log, &context, &request);
+    let limit = match admit(grpc, &mut context, &mut audit_context, &mut request).await {
         Ok(limit) => limit,
-        Err(refusal) => return *refusal,
+        Err(error) => {
+            let response = refused(status::of(&error));
+            let outcome = Outcome::Failed(Box::new(error));
+            return audit_context
+                .record_response(response, outcome, false)
+                .await;
+        }
     };
     let mut response = serve(grpc, routes, &context, limit, request)
         .await
         .unwrap_or_else(refused);
+    match is_audited
+        .then(|| status::failure_in(response.headers()))
+        .flatten()
+    {
+        Some(error) => {
+            let outcome = Outcome::Failed(Box::new(error));
+            response = audit_context
+                .record_response(response, outcome, false)
+                .await;
+        }
+        None => audit_context.record_call_start().await,
+    }
     // The call's resources are charged to its *holder*: a user, a namespace or a client address.
     response.extensions_mut().insert(context.holder());
     // A response can last long. Abort it if the caller's credentials are revoked meanwhile.
@@ -142,8 +165,9 @@ async fn respond(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
 async fn admit(
     grpc: &Grpc,
     context: &mut RequestContext,
+    audit_context: &mut AuditContext,
     request: &mut Request<Body>,
-) -> Result<usize, Box<Response<Body>>> {
+) -> Result<usize, ApiError> {
     let path = request.uri().path();
     if path.starts_with(HEALTH) {
         return Ok(message::MAX_SMALL_BYTES);
@@ -165,30 +189,20 @@ async fn admit(
             message::MAX_SMALL_BYTES
         });
     }
-    let mut audit_context = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
         // Authentication is optional here. A node that renews its certificates authenticates with
         // its old client certificate.
         let authenticated =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
-        audit_context.authenticated(context).await;
-        audit_context.record_call_start().await;
+        audit_context.authenticated(context).await?;
         if authenticated.is_ok() {
             request.extensions_mut().insert(context.user.clone());
         }
         return Ok(message::MAX_JOIN_BYTES);
     }
     // Every other service needs the RBAC check on the call's path.
-    if let Err(error) = stack::admit(&grpc.stack, context, &mut audit_context, request).await {
-        let response = refused(status::of(&error));
-        let outcome = Outcome::Failed(Box::new(error));
-        let audited = audit_context
-            .record_response(response, outcome, false)
-            .await;
-        return Err(Box::new(audited));
-    }
-    audit_context.record_call_start().await;
+    stack::admit(&grpc.stack, context, audit_context, request).await?;
     request.extensions_mut().insert(context.user.clone());
     Ok(message::MAX_LARGE_BYTES)
 }

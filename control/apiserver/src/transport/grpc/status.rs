@@ -241,6 +241,24 @@ pub(super) fn limit_message(metadata: &mut HeaderMap) {
     }
 }
 
+/// The failure in the headers of a gRPC response, with the corresponding HTTP status.
+pub(super) fn failure_in(headers: &HeaderMap) -> Option<ApiError> {
+    let status = Status::from_header_map(headers)?;
+    let (code, reason) = match status.code() {
+        Code::Ok => return None,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => (400, "BadRequest"),
+        Code::Unauthenticated => (401, "Unauthorized"),
+        Code::PermissionDenied => (403, "Forbidden"),
+        Code::NotFound | Code::Unimplemented => (404, "NotFound"),
+        Code::AlreadyExists | Code::Aborted => (409, "Conflict"),
+        Code::ResourceExhausted => (429, "TooManyRequests"),
+        Code::Unavailable => (503, "ServiceUnavailable"),
+        Code::DeadlineExceeded | Code::Cancelled => (504, "Timeout"),
+        Code::Unknown | Code::Internal | Code::DataLoss => (500, "InternalError"),
+    };
+    Some(ApiError::new(code, reason, status.message()))
+}
+
 fn any(name: &str, detail: &impl Message) -> Any {
     Any {
         type_url: format!("type.googleapis.com/google.rpc.{name}"),

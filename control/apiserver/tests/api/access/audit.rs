@@ -19,7 +19,10 @@ async fn server(path: &Path) -> Arc<ApiServer> {
         backups: 1,
         policy: None,
     };
-    test_server::server(test_server::authority(), Some(log)).await
+    let store = caravel_store::Store::memory().await.unwrap();
+    let mut config = test_server::config(store, test_server::authority(), Some(log));
+    config.grpc = Some(tonic::service::Routes::default());
+    ApiServer::new(config).unwrap()
 }
 
 fn request(
@@ -151,4 +154,20 @@ async fn every_request_leaves_a_record() {
         end,
         "ResponseComplete create /api/v1/namespaces admin - - allow"
     );
+}
+
+#[tokio::test]
+async fn a_failed_grpc_call_is_recorded_as_failed() {
+    const JOIN: &str = "/caravel.cluster.v1.Join/SignNode";
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("audit.log");
+    let api = server(&path).await;
+    // The call is admitted, and then fails because this server lacks the service.
+    let empty_message = "\0\0\0\0\0";
+    let mut call = request("POST", JOIN, None, empty_message);
+    call.headers_mut()
+        .insert("content-type", "application/grpc".parse().unwrap());
+    api.handle(call).await;
+    let expected = format!("ResponseComplete post {JOIN} system:anonymous - 404 -");
+    assert_eq!(lines(&path, 1).await, [expected]);
 }
