@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The enforcers stop a fenced pod without the daemon and without each other, before it starts elsewhere. A named pipe is the watchdog.
 # seconds: 35
-# long: 50 data
+# long: 70 data
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -32,7 +32,7 @@ spec:
         command: [sh, -c, 'echo start >> /data/log; while echo \$NODE >> /data/log; do sleep 0.1; done']
         volumeMounts: [{name: data, mountPath: /data}]
 END
-k run plain --image=busybox:1.36 --annotations=caravel.io/fencing=true -- sleep 3600
+k run plain --image=busybox:1.36 -- sleep 3600
 watch_shows 60 'arm fencing-watchdog: /run/stand-in' k get pod db-0 --output 'jsonpath={.status.containerStatuses[0].state.waiting.message}'
 mkfifo "$work/watchdog"
 exec {pipe}<> "$work/watchdog"
@@ -40,7 +40,6 @@ lab exec node-1 -- ln -s "$work/watchdog" /run/stand-in
 lab exec node-2 -- mkfifo /run/stand-in
 k wait --for=condition=Ready pod/db-0 pod/plain --timeout=60s
 k uncordon node-2
-watch_shows 30 InvalidFencing events_of plain
 eventually 30 shows . fed
 lab exec node-2 -- test ! -e /run/caravel/fencing
 ok "a fenced pod waits for the watchdog, and only its node has enforcers"
@@ -75,3 +74,10 @@ eventually 60 has_exited "$first"
 lacks fencing kubectl get lease node-2 --namespace kube-node-lease --output 'jsonpath={.metadata.annotations}'
 is "$(writers)" 'start node-1 start node-2'
 ok "a running pod can opt out"
+
+k cordon node-2
+lab kill node-1
+k run late --image=busybox:1.36 --annotations=caravel.io/fencing=lease -- sleep 3600
+watch_shows 60 Fenced events_of late
+eventually 10 lacks pod/late k get pods --output name
+ok "a pod that is scheduled to a dead node is fenced"

@@ -11,8 +11,8 @@ use super::identity::{
 use super::network::{allocate, external_ips, ingress, ingress_claims};
 use super::nodes::{node, node_addresses, pod_ranges, wireguard_keys};
 use super::pods::{
-    disruption_budget, limit_range, pod, pod_preset, pod_security, priority, resize, runtime_class,
-    topology,
+    disruption_budget, fencing, limit_range, pod, pod_preset, pod_security, priority, resize,
+    runtime_class, topology,
 };
 use super::{Admission, New, Old, Operation, definition, namespace, quota, storage};
 use Plugin::{Async, Immediate};
@@ -87,6 +87,7 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ("ServiceAccount", Immediate(mountable_secrets::enforce)),
     ("PodSecurity", Immediate(pod_security::enforce)),
     ("PodSecurityLabels", Immediate(pod_security::labels)),
+    ("Fencing", Immediate(fencing::validate)),
     ("PodResizeValidator", Immediate(resize::fits_node)),
     ("PriorityClass", Immediate(priority::validate_class_write)),
     (

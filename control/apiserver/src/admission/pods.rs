@@ -1,6 +1,7 @@
 //! The admission plugins that change or check pods, their resizes and their evictions.
 
 pub mod disruption_budget;
+pub mod fencing;
 pub mod growth;
 pub mod limit_range;
 pub mod pod;

@@ -12,6 +12,8 @@
 //!   3. p is marked as failed and force-deleted
 //! ```
 //!
+//! A revocation also lists the node's [`unstarted`] fenced pods, which no renewal has covered.
+//!
 //! Each step begins only once the result of the step before is stored.
 //!
 //! A renewal and a revocation can race, but only one succeeds, because both name the Lease's
@@ -19,6 +21,7 @@
 
 #[cfg(test)]
 mod tests;
+mod unstarted;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,14 +73,15 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(matters.then(|| changed.name()))
 }
 
-/// Enqueues a node with a revocation when one of the node's pods is deleted, because the revocation
-/// can be removed once its last pod is gone.
+/// Enqueues the node of a fenced pod, which may be unstarted. Also enqueues a node with a revocation
+/// when one of its pods is deleted, because the revocation can be removed once its last pod is gone.
 fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_deleted = changed.deleted || changed.meta().is_terminating();
+    let matters = |node: &&String| {
+        unstarted::may_be_fenced(changed.entry) || (is_deleted && is_revoked(changed.cluster, node))
+    };
     let node = changed.meta().node.iter();
-    node.filter(|node| is_deleted && is_revoked(changed.cluster, node))
-        .map(ObjectName::cluster)
-        .collect()
+    node.filter(matters).map(ObjectName::cluster).collect()
 }
 
 fn is_revoked(cluster: &Cluster, node: &str) -> bool {
@@ -103,18 +107,26 @@ fn reconcile(
         return Ok(plan);
     };
     let lease = entry.decode::<Lease>()?;
+    let earlier = Revocation::of(&lease).unwrap_or_default();
+    let mut pods = &unstarted::on(cluster, &key.name)? - &earlier.pods;
+    let mut wait_seconds = unstarted::SILENCE_SECONDS;
     if let Some(coverage) = Coverage::of(&lease).filter(|coverage| !coverage.pods.is_empty()) {
+        pods.extend(coverage.pods);
+        wait_seconds = coverage.seconds.into();
+    }
+    if !pods.is_empty() {
         // The time counts from when this leader saw the renewal, since the node's clock may be
         // wrong.
-        let expiry = time::after(
-            (context.first_seen)(entry.revision),
-            coverage.seconds.into(),
-        );
+        let written = (context.first_seen)(entry.revision);
+        let expiry = time::after(written, wait_seconds);
         if expiry <= context.now {
-            let revoked_lease = revoked(cluster, &lease, coverage)?;
+            // If the last write was a revocation, the node had been silent before that too.
+            let before = if is_silent { earlier.seconds } else { 0 };
+            let since = u32::try_from(context.now.as_second() - written.as_second());
+            let seconds = before.saturating_add(since.unwrap_or(u32::MAX));
+            let revoked_lease = revoked(cluster, &lease, &pods, seconds)?;
             return Ok(Plan::of(vec![Action::update(&revoked_lease)]));
         }
-        // Requeue the node for when the coverage expires.
         plan.again(expiry);
     }
     let Some(revocation) = Revocation::of(&lease) else {
@@ -156,11 +168,17 @@ fn without_revocation(lease: &Lease) -> Lease {
 }
 
 /// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that
-/// only the stopped pods use. Those volumes can safely be attached elsewhere.
-fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
+/// only the stopped pods use. Those volumes can safely be attached elsewhere. The node has been
+/// silent for `seconds`.
+fn revoked(
+    cluster: &Cluster,
+    lease: &Lease,
+    stopped: &BTreeSet<String>,
+    seconds: u32,
+) -> Result<Lease, Undecodable> {
     // The Lease may still have an earlier revocation, whose pods and volumes are carried over.
     let earlier = Revocation::of(lease).unwrap_or_default();
-    let pods = BTreeSet::from_iter(coverage.pods.union(&earlier.pods).cloned());
+    let pods = stopped | &earlier.pods;
     let (mut released_volumes, mut volumes_in_use) = (earlier.volumes, BTreeSet::new());
     for entry in pods_on(cluster, lease.metadata.name()) {
         let pod = entry.decode::<Pod>()?;
@@ -173,7 +191,7 @@ fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease
     let revocation = Revocation {
         volumes: &released_volumes - &volumes_in_use,
         pods,
-        seconds: coverage.seconds,
+        seconds,
     };
     let mut lease = lease.clone();
     // The missing holder marks the node as silent. The node's next renewal sets the holder again.
@@ -212,13 +230,17 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
         .get_or_insert_default();
     taints.retain(|taint| taint.key != TAINT);
     if is_wanted {
-        taints.push(Taint {
-            key: TAINT.into(),
-            effect: "NoSchedule".into(),
-            ..Taint::default()
-        });
+        taints.push(taint());
     }
     Some(node)
+}
+
+fn taint() -> Taint {
+    Taint {
+        key: TAINT.into(),
+        effect: "NoSchedule".into(),
+        ..Taint::default()
+    }
 }
 
 /// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or

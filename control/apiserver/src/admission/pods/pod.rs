@@ -4,6 +4,7 @@
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::ApiError;
+use caravel_auth::UserInfo;
 use caravel_registry::{Object, support};
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
@@ -22,6 +23,11 @@ const WORKLOAD_CONTROLLERS: [&str; 7] = [
     "replication-controller",
     "statefulset-controller",
 ];
+
+pub(super) fn is_workload_controller(user: &UserInfo) -> bool {
+    let account = user.name.strip_prefix("system:serviceaccount:kube-system:");
+    account.is_some_and(|name| WORKLOAD_CONTROLLERS.contains(&name))
+}
 
 /// Adds the default tolerations to a pod that lacks them.
 pub(crate) fn tolerations(
@@ -84,11 +90,7 @@ pub(crate) fn supported(
     }
     // A workload controller only copies a template, and nobody would read the warnings that it
     // gets.
-    let account = write
-        .user
-        .name
-        .strip_prefix("system:serviceaccount:kube-system:");
-    if account.is_some_and(|name| WORKLOAD_CONTROLLERS.contains(&name)) {
+    if is_workload_controller(write.user) {
         return Ok(());
     }
     let fields = support::unsupported(&target.resource_type, &object.to_value());

@@ -2,6 +2,7 @@
 //! server on loopback. This file holds their shared helpers.
 
 mod conversion;
+mod fencing;
 mod ingresses;
 mod monitors;
 mod network;

@@ -92,6 +92,47 @@ async fn only_covered_pods_are_deleted_and_only_after_the_revocation_and_the_tai
 }
 
 #[tokio::test]
+async fn a_pod_that_was_scheduled_to_a_silent_node_is_revoked_if_it_cannot_have_started() {
+    const CARAVEL: &str = "v1.37.0+caravel";
+    let scheduled = "Pending, conditions: [{type: PodScheduled, status: 'True'}]";
+    let unstarted = || pod("q", "n1", scheduled, &[]);
+    let started = pod(
+        "q",
+        "n1",
+        &format!("{scheduled}, startTime: '1970-01-01T00:00:00Z'"),
+        &[],
+    );
+    let not_opted_in = unstarted().replace("fencing: lease", "fencing: other");
+    let names_its_node = pod("q", "n1", "Pending", &[]);
+    let tolerant = unstarted().replace(
+        "containers:",
+        "tolerations: [{operator: Exists}], containers:",
+    );
+    let long_coverage = COVERAGE.replace("20", "60");
+    #[rustfmt::skip] // a table
+    let cases = [
+        (19, NO_ANNOTATION, CARAVEL, unstarted(), "again at"),
+        (20, NO_ANNOTATION, CARAVEL, unstarted(), "update lease"),
+        // The covered pod may still run.
+        (20, &long_coverage, CARAVEL, unstarted(), "again at"),
+        (999, NO_ANNOTATION, "v1.37.0", unstarted(), ""),
+        (999, NO_ANNOTATION, CARAVEL, started, ""),
+        (999, NO_ANNOTATION, CARAVEL, not_opted_in, ""),
+        (999, NO_ANNOTATION, CARAVEL, names_its_node, ""),
+        (999, NO_ANNOTATION, CARAVEL, tolerant, ""),
+    ];
+    for (index, (seconds, annotation, version, pod_yaml, expected)) in cases.into_iter().enumerate()
+    {
+        let node_yaml = format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, status: {{nodeInfo: {{kubeletVersion: {version}}}}}}}"
+        );
+        let objects = [node_yaml, lease(annotation, HELD), pod_yaml];
+        let plan = plan_after(seconds, &CONTROLLER, "n1", &objects).await;
+        assert_eq!(summary(&plan), expected, "case {index}: {plan}");
+    }
+}
+
+#[tokio::test]
 async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
     let claim = |name| {
         format!(
@@ -110,7 +151,8 @@ async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
         .get::<Lease>(&ObjectName::new(LEASES, "n1"))
         .unwrap()
         .unwrap();
-    let revoked_lease = revoked(&cluster, &lease, Coverage::of(&lease).unwrap()).unwrap();
+    let covered = Coverage::of(&lease).unwrap().pods;
+    let revoked_lease = revoked(&cluster, &lease, &covered, 20).unwrap();
     assert_eq!(
         Revocation::of_silent_node(&revoked_lease).unwrap().volumes,
         ["own".to_owned()].into()

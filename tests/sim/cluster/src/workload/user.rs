@@ -211,7 +211,12 @@ fn set_fencing(objects: &Objects, app: &str, on: bool) -> Vec<Request> {
         let metadata = json!({ "resourceVersion": version, "annotations": annotations });
         Request::patch("Pod", pod.name(), json!({ "metadata": metadata }))
     };
-    objects.of_app("Pod", app).map(patch).collect()
+    // The API does not let a bound pod opt in before its node has reported it.
+    let may_change = |pod: &&Object| {
+        !on || pod["spec"]["nodeName"].is_null() || pod["status"]["startTime"].is_string()
+    };
+    let pods = objects.of_app("Pod", app);
+    pods.filter(may_change).map(patch).collect()
 }
 
 fn patch_spec(object: &Object, spec: Value) -> Request {
