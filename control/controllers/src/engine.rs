@@ -23,6 +23,7 @@ mod leadership;
 pub mod metrics;
 pub(crate) mod offload;
 pub mod pacer;
+pub mod panics;
 pub mod progress;
 pub mod queue;
 mod reconciler;

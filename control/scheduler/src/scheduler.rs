@@ -29,7 +29,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{Key, Kind, ObjectName, time};
 use caravel_controllers::Action;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;
@@ -87,10 +87,10 @@ pub struct Scheduler {
     is_calling_extender: bool,
     queued_steps: VecDeque<Step>,
     pod_metrics: Tracker,
-    /// The pods that have caused a panic, and are ignored for a while.
+    /// The objects that have caused a panic, and are ignored for a while.
     pub quarantine: Quarantine,
-    /// The pod that is being processed, which is blamed for a panic.
-    pub pod_in_progress: Option<ObjectName>,
+    /// The object that is being processed, which is blamed for a panic.
+    pub in_progress: Option<Key>,
 }
 
 impl Scheduler {
@@ -105,20 +105,24 @@ impl Scheduler {
         }
     }
 
-    /// Discards all state except the record of which pods have caused panics.
+    /// Discards all state except the record of which objects have caused panics.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
-        // Drop the quarantined pods' objects, which are loaded again after the reset.
+        // Drop the quarantined objects, which are loaded again after the reset.
         quarantine.release();
         *self = Scheduler::new(self.config.clone(), self.pod_metrics.metrics.clone());
         self.quarantine = quarantine;
     }
 
     /// Runs `work`, and blames the pod `name` if it panics.
-    pub fn blame_panics_on(&mut self, name: ObjectName, work: impl FnOnce(&mut Self)) {
-        let outer = self.pod_in_progress.replace(name);
+    pub fn blame_panics_on(&mut self, name: &ObjectName, work: impl FnOnce(&mut Self)) {
+        self.blame(Pod::resource_type().key(&name.namespace, &name.name), work);
+    }
+
+    fn blame(&mut self, key: Key, work: impl FnOnce(&mut Self)) {
+        let outer = self.in_progress.replace(key);
         work(self);
-        self.pod_in_progress = outer;
+        self.in_progress = outer;
     }
 
     pub fn publish_metrics(&mut self) {
@@ -164,7 +168,7 @@ impl Scheduler {
         let name = self.queue.take(are_extenders_free)?;
         self.parked.remove(&name);
         let began = Instant::now();
-        self.blame_panics_on(name.clone(), |scheduler| {
+        self.blame_panics_on(&name, |scheduler| {
             scheduler.attempt(&name, None, snapshot, now)
         });
         self.pod_metrics

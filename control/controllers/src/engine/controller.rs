@@ -141,20 +141,25 @@ impl Controller {
     /// Whether `key` names a [large](Entry::is_large) object of a kind that this controller reads.
     /// The engine limits how many such keys are reconciled at once, to bound its memory.
     pub(crate) fn has_large_object(&self, cluster: &Cluster, key: &ObjectName) -> bool {
-        let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
-        let mut entries =
-            kinds.filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)));
         // The limit protects the leader from tenants' objects. Cluster-scoped objects are exempt,
         // because only administrators write them.
-        !key.namespace.is_empty() && entries.any(|entry| entry.is_large())
+        !key.namespace.is_empty() && self.objects(cluster, key).any(|entry| entry.is_large())
+    }
+
+    /// The objects named `key`, of the kinds that this controller reads.
+    pub(crate) fn objects(
+        &self,
+        cluster: &Cluster,
+        key: &ObjectName,
+    ) -> impl Iterator<Item = Arc<Entry>> {
+        let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
+        kinds.filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)))
     }
 
     /// Whether `key` names an object that is [slow to encode](is_slow_to_encode), of a kind that
     /// this controller reads.
     pub(crate) fn has_slow_object(&self, cluster: &Cluster, key: &ObjectName) -> bool {
-        let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
-        kinds
-            .filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)))
+        self.objects(cluster, key)
             .any(|entry| is_slow_to_encode(&entry))
     }
 }

@@ -1,7 +1,6 @@
 //! The state that all controllers share for as long as this server is the leader.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,7 +80,7 @@ impl Leadership {
     }
 
     /// Runs a controller's reconcile function for the object named `key`, and returns the writes
-    /// that it plans. Returns `None` if the reconcile fails or panics. `last` holds the outcomes of
+    /// that it plans. Returns `None` if the reconcile fails. `last` holds the outcomes of
     /// the previous writes for `key`.
     pub fn decide(
         &self,
@@ -102,24 +101,14 @@ impl Leadership {
                 time::after(now, -i64::try_from(age).unwrap_or(i64::MAX))
             },
         };
-        let result = catch_unwind(AssertUnwindSafe(|| {
-            (controller.reconcile)(cluster, key, &context)
-        }));
+        let result = (controller.reconcile)(cluster, key, &context);
         if started.elapsed() >= SLOW {
             self.slow_namespaces
                 .lock()
                 .insert(key.namespace.clone(), Instant::now() + SLOW_FOR);
         }
-        match result {
-            Ok(Ok(plan)) => return Some(plan),
-            Ok(Err(error)) => {
-                tracing::error!(controller = controller.name, %key, %error, "cannot reconcile")
-            }
-            Err(_) => {
-                tracing::error!(controller = controller.name, %key, "the reconcile panicked; this is a bug");
-                self.settings.metrics.progress.record_panic();
-            }
-        }
-        None
+        result
+            .inspect_err(|error| tracing::error!(controller = controller.name, %key, %error, "cannot reconcile"))
+            .ok()
     }
 }

@@ -17,12 +17,13 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, Revision, clock};
 use caravel_exporter::QueueMetric;
+use caravel_exporter::warnings::Warning;
 use caravel_host::memory::{Turn, large_object_turn};
 use caravel_supervisor::{Busy as StallGuard, busy as stall_guard};
 use futures::FutureExt as _;
@@ -34,12 +35,12 @@ use tokio::time::{Instant, sleep_until};
 use crate::cluster::Cluster;
 use crate::engine::controller::Controller;
 use crate::engine::leadership::Leadership;
-use crate::engine::metrics;
 use crate::engine::queue::Queue;
 use crate::engine::wakes::Inbox;
 use crate::engine::writes::action::{Action, Plan};
 use crate::engine::writes::execution::{Executed, Execution};
 use crate::engine::writes::outcomes::Outcomes;
+use crate::engine::{metrics, panics};
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,11 +65,15 @@ struct Carryover {
     /// When each of the previous plan's `running_timers` started. A controller measures how long a
     /// state has lasted by listing the same timer name in consecutive plans.
     timer_starts: BTreeMap<String, Instant>,
+    /// Names the key's object to `caravel doctor`, from a panic until a plan is executed again.
+    panic_warning: Option<Warning>,
 }
 
 impl Carryover {
     fn is_empty(&self) -> bool {
-        self.outcomes == Outcomes::default() && self.timer_starts.is_empty()
+        self.outcomes == Outcomes::default()
+            && self.timer_starts.is_empty()
+            && self.panic_warning.is_none()
     }
 
     /// Returns the outcomes, together with the time that each timer has run.
@@ -282,7 +287,16 @@ impl Reconciler {
 
     /// Reconciles one key on the newest snapshot, and queues its plan for execution. A large object
     /// without a `turn` is put aside instead, for `reconcile_in_turn`.
+    ///
+    /// A panic in any of this fails only the key, which is retried with back-off.
     fn reconcile(&self, taken: TakenKey, turn: Option<Turn>) {
+        let (key, began) = (taken.key.clone(), taken.began);
+        if catch_unwind(AssertUnwindSafe(|| self.plan(taken, turn))).is_err() {
+            self.release_panicked(key, began);
+        }
+    }
+
+    fn plan(&self, taken: TakenKey, turn: Option<Turn>) {
         let TakenKey {
             key,
             carryover,
@@ -293,7 +307,7 @@ impl Reconciler {
             self.state.lock().large.push(taken);
             return;
         }
-        // There is no plan if the controller's reconcile function fails or panics.
+        // There is no plan if the controller's reconcile function fails.
         let Some(plan) = self.leader.decide(
             self.controller,
             &cluster,
@@ -341,12 +355,9 @@ impl Reconciler {
             self.finish(planned, executed);
             return;
         }
-        tracing::error!(controller = self.controller.name, key = %planned.taken.key, "executing a plan panicked; this is a bug");
-        self.leader.settings.metrics.progress.record_panic();
         // The next reconcile must see whatever was written before the panic.
         self.leader.store.await_undecided_writes().await;
-        planned.taken.carryover = Carryover::default();
-        self.release_failed(planned.taken);
+        self.release_panicked(planned.taken.key, planned.taken.began);
     }
 
     /// Executes a plan's actions, and waits until their results are visible in this server's store.
@@ -408,6 +419,7 @@ impl Reconciler {
         if wrote_something && has_only_conflicts {
             self.state.lock().queue.forget(&taken.key);
         }
+        taken.carryover.panic_warning = None;
         // Stop the timers that the plan no longer lists, and start those that are new.
         let timer_starts = &mut taken.carryover.timer_starts;
         timer_starts.retain(|timer, _| plan.running_timers.contains(timer));
@@ -428,6 +440,27 @@ impl Reconciler {
             None
         };
         self.release(taken, success, earliest([requeue_at, replan_at]));
+    }
+
+    /// Reports a panic, and releases its key without the state of earlier reconciles.
+    fn release_panicked(&self, key: ObjectName, began: Instant) {
+        let name = self.controller.name;
+        tracing::error!(controller = name, %key, "a reconcile panicked; this is a bug");
+        self.leader.settings.metrics.progress.record_panic();
+        let mut carryover = Carryover::default();
+        let cluster = Cluster::from(self.leader.store.snapshot());
+        if let Some(entry) = self.controller.objects(&cluster, &key).next() {
+            let (event, warning) =
+                panics::report(self.controller.identity, "InternalError", &entry);
+            // Events are best effort, so this one is dropped if the queue is full.
+            _ = self.leader.events.try_send(event);
+            carryover.panic_warning = Some(warning);
+        }
+        self.release_failed(TakenKey {
+            key,
+            carryover,
+            began,
+        });
     }
 
     /// Releases a key whose reconcile has failed. The queue retries the key with back-off.

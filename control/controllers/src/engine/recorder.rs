@@ -5,7 +5,7 @@
 //! Events are best effort: a failed write is never retried, and never delays a controller.
 
 use std::collections::{HashMap, VecDeque};
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, time};
@@ -115,7 +115,15 @@ impl Batcher {
             self.nonce = u64::try_from(nanoseconds)
                 .unwrap_or_default()
                 .max(self.nonce + 1);
-            match self.correlator.correlate(&record, now, self.nonce) {
+            let correlate = || self.correlator.correlate(&record, now, self.nonce);
+            let Ok(write) = catch_unwind(AssertUnwindSafe(correlate)) else {
+                tracing::error!(
+                    name = record.about.name,
+                    "recording an event panicked; this is a bug"
+                );
+                continue;
+            };
+            match write {
                 EventWrite::Spam => {}
                 EventWrite::New(event) => events.push(*event),
                 EventWrite::Again { name, event } => {

@@ -10,9 +10,10 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Key, Kind};
+use caravel_controllers::Executor;
 use caravel_controllers::engine::pacer::Pacer;
-use caravel_controllers::{Executor, engine::recorder};
+use caravel_controllers::engine::{panics, recorder};
 use caravel_host::fair::FairSemaphore;
 use caravel_store::{Epoch, Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use caravel_supervisor::{TaskEnded, Tasks};
@@ -25,10 +26,10 @@ use k8s_openapi::api::storage::v1::{
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::cache::pod::SCHEDULER;
 use crate::config::Config;
 use crate::engine::executor::{AsScheduler, StepExecutor};
 use crate::engine::held_pod::StoredPod;
-use crate::engine::reporting;
 use crate::engine::step::Outcome;
 use crate::engine::window::Window;
 use crate::metrics::Metrics;
@@ -49,7 +50,7 @@ const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const STEP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the loop sleeps if no timer is set. An event or a finished step still wakes it.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
-/// The argument `deleted` of the scheduler's `*_changed` methods, for an object that exists.
+/// The argument `deleted` of [`Scheduler::changed`], for an object that exists.
 const NOT_DELETED: bool = false;
 
 /// The inputs of the scheduler.
@@ -99,18 +100,8 @@ enum RoundEnd {
     LimitReached,
 }
 
-/// The group of kinds that a watch belongs to.
-#[derive(Clone, Copy)]
-enum Source {
-    Nodes,
-    Storage,
-    Devices,
-    Namespaces,
-    Pods,
-}
-
-/// Runs the scheduler, and rebuilds its state whenever a watch expires or a pod causes a panic. Any
-/// other panic is passed on to the supervisor.
+/// Runs the scheduler, and rebuilds its state whenever a watch expires or an object causes a panic.
+/// Any other panic is passed on to the supervisor.
 async fn schedule(context: StepExecutor) {
     let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
     loop {
@@ -123,14 +114,13 @@ async fn schedule(context: StepExecutor) {
         await_claim_writes(&mut steps, scheduler.claim_writes()).await;
         if let Err(panic) = result {
             context.metrics.progress.record_panic();
-            // `pod_in_progress` is the pod that was being processed at the time of the panic.
-            let Some(pod) = scheduler.pod_in_progress.take() else {
+            let Some(key) = scheduler.in_progress.take() else {
                 resume_unwind(panic);
             };
-            // Let the other pods' steps finish, and then set this pod aside for a while.
+            // Let the other pods' steps finish, and then set this object aside for a while.
             let all_finished = async { while steps.join_next().await.is_some() {} };
             _ = timeout(STEP_GRACE_PERIOD, all_finished).await;
-            quarantine(&context, &mut scheduler, &pod);
+            quarantine(&context, &mut scheduler, &key);
         }
         // This aborts the steps that are still running.
         drop(steps);
@@ -171,20 +161,15 @@ async fn until_watch_expires(
     }
 }
 
-/// Reports that a pod caused a panic, and hides the pod from the scheduler until a back-off
-/// expires.
-fn quarantine(context: &StepExecutor, scheduler: &mut Scheduler, name: &ObjectName) {
-    let message = "the scheduler panicked on this pod; this is a bug";
-    tracing::error!(pod = %name, "{message}");
+/// Reports that an object caused a panic, and hides it from the scheduler until a back-off expires.
+fn quarantine(context: &StepExecutor, scheduler: &mut Scheduler, key: &Key) {
     let snapshot = context.store.snapshot();
-    let key = Pod::resource_type().key(&name.namespace, &name.name);
-    if let Some(entry) = snapshot.entry(&key) {
+    if let Some(entry) = snapshot.entry(key) {
+        let (event, warning) = panics::report(SCHEDULER, "FailedScheduling", &entry);
+        context.emit(event);
         scheduler
             .quarantine
-            .record_panic(&entry, &snapshot, Instant::now());
-        if let Ok(pod) = entry.decode::<Pod>() {
-            context.emit(reporting::failed(&pod, message));
-        }
+            .record_panic(&entry, warning, &snapshot, Instant::now());
     }
 }
 
@@ -196,8 +181,8 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
         .is_some_and(|due| due <= now)
     {
         let snapshot = context.store.snapshot();
-        for pod in scheduler.quarantine.release() {
-            scheduler.pod_changed(&pod, NOT_DELETED, &snapshot, now);
+        for entry in scheduler.quarantine.release() {
+            scheduler.changed(&entry, NOT_DELETED, &snapshot, now);
         }
     }
 }
@@ -207,16 +192,12 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
 async fn load_and_watch(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-) -> Result<Vec<(Source, Watch)>, WatchError> {
+) -> Result<Vec<Watch>, WatchError> {
     // The supervisor reports a stall if this guard is held for too long.
     let _stall_guard = caravel_supervisor::busy();
     let snapshot = context.store.snapshot();
-    let watch = async |range| context.store.watch(range, snapshot.revision()).await;
-    let mut watches = vec![(
-        Source::Nodes,
-        watch(Node::resource_type().prefix(None)).await?,
-    )];
-    for resource_type in [
+    let nodes = Node::resource_type();
+    let storage = [
         PersistentVolumeClaim::resource_type(),
         PersistentVolume::resource_type(),
         StorageClass::resource_type(),
@@ -224,35 +205,25 @@ async fn load_and_watch(
         CSINode::resource_type(),
         CSIStorageCapacity::resource_type(),
         VolumeAttachment::resource_type(),
-    ] {
-        watches.push((Source::Storage, watch(resource_type.prefix(None)).await?));
-    }
-    let now = Instant::now();
-    for resource_type in [
+    ];
+    let devices = [
         ResourceClaim::resource_type(),
         ResourceSlice::resource_type(),
         DeviceClass::resource_type(),
         DeviceTaintRule::resource_type(),
-    ] {
-        watches.push((Source::Devices, watch(resource_type.prefix(None)).await?));
-        for entry in snapshot.list(&resource_type.prefix(None)) {
-            scheduler.devices_changed(entry, NOT_DELETED, &snapshot, now);
-        }
+    ];
+    let (namespaces, pods) = (Namespace::resource_type(), Pod::resource_type());
+    let mut watches = Vec::new();
+    for resource_type in [&[nodes][..], &storage, &devices, &[namespaces, pods]].concat() {
+        let range = resource_type.prefix(None);
+        watches.push(context.store.watch(range, snapshot.revision()).await?);
     }
-    watches.push((
-        Source::Namespaces,
-        watch(Namespace::resource_type().prefix(None)).await?,
-    ));
-    watches.push((
-        Source::Pods,
-        watch(Pod::resource_type().prefix(None)).await?,
-    ));
+    let now = Instant::now();
     caravel_host::blocking(|| {
-        for entry in snapshot.list(&Node::resource_type().prefix(None)) {
-            scheduler.node_changed(entry, NOT_DELETED, now);
-        }
-        for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
-            scheduler.pod_changed(entry, NOT_DELETED, &snapshot, now);
+        for resource_type in devices.into_iter().chain([nodes, pods]) {
+            for entry in snapshot.list(&resource_type.prefix(None)) {
+                scheduler.changed(entry, NOT_DELETED, &snapshot, now);
+            }
         }
     });
     Ok(watches)
@@ -264,7 +235,7 @@ async fn load_and_watch(
 async fn run_rounds(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    watches: &mut [(Source, Watch)],
+    watches: &mut [Watch],
     steps: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
@@ -318,12 +289,12 @@ fn next_wake_up(scheduler: &Scheduler, window: &Window<Id>, round_end: RoundEnd)
     earliest.unwrap_or_else(|| Instant::now() + IDLE_SLEEP)
 }
 
-async fn next_change(watches: &mut [(Source, Watch)]) -> Result<(Source, Arc<Event>), Gone> {
+async fn next_change(watches: &mut [Watch]) -> Result<Arc<Event>, Gone> {
     loop {
-        let all = watches.iter_mut().map(|(_, watch)| Box::pin(watch.next()));
-        let (item, index, _) = futures::future::select_all(all).await;
+        let all = watches.iter_mut().map(|watch| Box::pin(watch.next()));
+        let (item, ..) = futures::future::select_all(all).await;
         if let WatchItem::Event(event) = item? {
-            return Ok((watches[index].0, event));
+            return Ok(event);
         }
     }
 }
@@ -337,27 +308,26 @@ fn changes_labels(event: &Event) -> bool {
 fn catch_up(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    first: Option<(Source, Arc<Event>)>,
-    watches: &mut [(Source, Watch)],
+    first: Option<Arc<Event>>,
+    watches: &mut [Watch],
 ) -> Result<(), Gone> {
     let mut changes = Vec::from_iter(first);
-    for (source, watch) in watches {
+    for watch in watches {
         while let Some(event) = watch.try_next()? {
-            changes.push((*source, event));
+            changes.push(event);
         }
     }
     // The snapshot is taken last, so that it includes every change above.
     let snapshot = context.store.snapshot();
     let now = Instant::now();
     let mut relabelled = false;
-    for (source, event) in changes {
-        let deleted = event.kind == EventKind::Deleted;
-        match source {
-            Source::Nodes => scheduler.node_changed(&event.entry, deleted, now),
-            Source::Storage => scheduler.storage_changed(&event.entry, &snapshot, now),
-            Source::Devices => scheduler.devices_changed(&event.entry, deleted, &snapshot, now),
-            Source::Namespaces => relabelled |= changes_labels(&event),
-            Source::Pods => scheduler.pod_changed(&event.entry, deleted, &snapshot, now),
+    let namespaces = Namespace::resource_type().prefix(None);
+    for event in changes {
+        if namespaces.contains(&event.entry.key) {
+            relabelled |= changes_labels(&event);
+        } else {
+            let deleted = event.kind == EventKind::Deleted;
+            scheduler.changed(&event.entry, deleted, &snapshot, now);
         }
     }
     if relabelled {
@@ -409,7 +379,7 @@ fn step_finished(
     };
     window.finish(&task_id);
     match finished_step {
-        Ok((_, (pod, outcome))) => scheduler.blame_panics_on(pod.name(), |scheduler| {
+        Ok((_, (pod, outcome))) => scheduler.blame_panics_on(&pod.name(), |scheduler| {
             // A step that panicked has no outcome, so the pod's reservations cannot be undone here.
             // Pass the panic on to `schedule`, which quarantines the pod and rebuilds the state.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectName, kinds};
 use caravel_codec::splice;
 use caravel_controllers::devices::claims;
 use caravel_controllers::query::mentions;
@@ -24,6 +24,33 @@ use crate::cache::pod::{self, PodView};
 use crate::cache::pod_info::PodInfo;
 
 impl Scheduler {
+    /// Handles a change of any watched object but a Namespace. If that panics, the object gets the
+    /// blame, and the quarantine then holds back its changes for a while.
+    pub fn changed(
+        &mut self,
+        entry: &Arc<Entry>,
+        deleted: bool,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        if self.quarantine.hold_back(entry, deleted, now) {
+            return;
+        }
+        self.blame(entry.key.clone(), |scheduler| {
+            #[cfg(test)]
+            crate::engine::quarantine::inject_panic("change", &entry.key.object());
+            let resource_type = kinds::by_key(&entry.key);
+            match resource_type.map(|found| (found.group.as_str(), found.kind.as_str())) {
+                Some((_, "Pod")) => scheduler.pod_changed(entry, deleted, snapshot, now),
+                Some((_, "Node")) => scheduler.node_changed(entry, deleted, now),
+                Some(("resource.k8s.io", _)) => {
+                    scheduler.devices_changed(entry, deleted, snapshot, now)
+                }
+                _ => scheduler.storage_changed(entry, snapshot, now),
+            }
+        });
+    }
+
     /// Handles a change of a PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI
     /// object.
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
@@ -59,7 +86,7 @@ impl Scheduler {
                 && reservation
                     .is_some_and(|reservation| reservation.volumes.contains(&entry.meta.name));
             if uses_claim || has_reserved_volume {
-                self.blame_panics_on(name.clone(), |scheduler| {
+                self.blame_panics_on(&name, |scheduler| {
                     scheduler.check_volumes(&name, snapshot, now)
                 });
             }
@@ -104,23 +131,7 @@ impl Scheduler {
     pub fn namespaces_changed(&mut self, snapshot: &Snapshot, now: Instant) {
         let pods: Vec<_> = self.selecting_namespaces.values().cloned().collect();
         for pod in pods {
-            self.pod_changed(&pod, false, snapshot, now);
-        }
-    }
-
-    pub fn pod_changed(
-        &mut self,
-        entry: &Arc<Entry>,
-        deleted: bool,
-        snapshot: &Snapshot,
-        now: Instant,
-    ) {
-        // If handling a pod panics, `blame_panics_on` puts the blame on that pod. The quarantine
-        // then holds back the pod's changes for a while.
-        if !self.quarantine.hold_back(entry, deleted, now) {
-            self.blame_panics_on(entry.key.object(), |scheduler| {
-                scheduler.update_pod(entry, deleted, snapshot, now)
-            });
+            self.changed(&pod, false, snapshot, now);
         }
     }
 
@@ -131,10 +142,14 @@ impl Scheduler {
     /// 3. The pod is terminating, belongs to another scheduler or is gated: it is not pending.
     /// 4. Otherwise the pod is pending, and is queued unless the fields that matter to scheduling
     ///    (its `PodView`) are unchanged.
-    fn update_pod(&mut self, entry: &Arc<Entry>, deleted: bool, snapshot: &Snapshot, now: Instant) {
+    pub fn pod_changed(
+        &mut self,
+        entry: &Arc<Entry>,
+        deleted: bool,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
         let name = entry.key.object();
-        #[cfg(test)]
-        crate::engine::quarantine::inject_panic("change", &name);
         // The pod is added to these two collections again below, if it still belongs in them.
         self.selecting_namespaces.remove(&name);
         self.pod_metrics.gated.remove(&name);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use caravel_api::{ApiError, Kind};
 use caravel_store::{Epoch, Snapshot, Undecodable};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Event};
 use serde_json::json;
 
 use super::*;
@@ -82,6 +82,49 @@ async fn keys_that_need_no_write_are_reconciled_in_one_task_even_if_one_key_pani
     // Each key was reconciled once, and all of them in the same task.
     assert_eq!(tasks.len(), KEYS);
     assert_eq!(tasks.iter().collect::<HashSet<_>>().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_beside_the_reconcile_fails_only_its_key_and_is_reported() {
+    static PANICS_NEXT: AtomicBool = AtomicBool::new(false);
+    // The engine asks for the wakes' kinds after a reconcile, to judge the size of its object.
+    static FRAGILE: &[Controller] = &[Controller {
+        wakes: &[{
+            let mut wake = on::<ConfigMap>(itself);
+            wake.kind = || {
+                assert!(!PANICS_NEXT.swap(false, Ordering::Relaxed), "injected");
+                Some(ConfigMap::resource_type())
+            };
+            wake
+        }],
+        reconcile: |cluster, key, _| {
+            PANICS_NEXT.store(key.name == "a-delete", Ordering::Relaxed);
+            plan(cluster, key)
+        },
+        ..CONTROLLER
+    }];
+    let names = ["a-delete", "b-delete"];
+    let objects = names.map(|name| {
+        format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: a}}}}")
+    });
+    let (store, executor) = cluster(&objects).await;
+    let epoch = store.leadership().borrow().unwrap();
+    let running = crate::engine::runner::run_controllers(
+        FRAGILE,
+        store.clone(),
+        executor,
+        Default::default(),
+        epoch,
+    );
+    let is_done = |snapshot: &Snapshot| {
+        let mut events = snapshot.all::<Event>(None).map(Result::unwrap);
+        snapshot.all::<ConfigMap>(None).count() == 1
+            && events.any(|event| event.involved_object.name.as_deref() == Some("a-delete"))
+    };
+    tokio::select! {
+        _ = running => panic!("a loop has ended"),
+        () = eventually(&store, "one key is done, and the other is reported", is_done) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -320,6 +320,27 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_or_a_claim_that_causes_a_panic_stops_no_pod() {
+    for (api_version, kind, namespace) in [
+        ("v1", "Node", None),
+        ("v1", "PersistentVolumeClaim", Some("other")),
+        ("resource.k8s.io/v1", "ResourceClaim", Some("other")),
+    ] {
+        let cluster = TestCluster::start().await;
+        cluster.create_node("n", ONE_CPU).await;
+        sleep(Duration::from_secs(1)).await;
+        let metadata = json!({"name": "panic-in-change", "namespace": namespace, "uid": "u"});
+        let object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
+        cluster.executor.put(&object).await.unwrap();
+        cluster.create_pod("good", ONE_CPU, DEFAULT_PRIORITY).await;
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n", "{kind}");
+        assert_eq!(reported_panics(&cluster), 1, "{kind}");
+        cluster.stop().await;
+    }
+}
+
 /// If several pods of a namespace cause panics, all its pending pods wait 5 s after each panic.
 #[tokio::test(start_paused = true)]
 async fn many_panicking_pods_delay_only_their_namespace() {
