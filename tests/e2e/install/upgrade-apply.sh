@@ -9,7 +9,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 # Uploading a debug build is slow, so the main path has one server and one node.
 servers=(server-1) nodes=(node-1)
 if is_long_run; then servers=(server-{1,2,3}) nodes=(node-{1,2}); fi
-own_lab --servers ${#servers[@]} --nodes ${#nodes[@]} --server-config 'election-timeout: 2000' --server-config 'heartbeat-interval: 200'
+own_lab --servers ${#servers[@]} --nodes ${#nodes[@]} --server-config 'election-timeout: 2000' --server-config 'heartbeat-interval: 200' \
+  --node-config 'fencing-lease: 40s'
 new=$work/caravel faulty=$work/faulty hosts=("${servers[@]}" "${nodes[@]}")
 strip -o "$new" "$CARAVEL" && echo 'another build' >> "$new"
 cc -DPROGRAM="\"$CARAVEL\"" -o "$faulty" "$(dirname "${BASH_SOURCE[0]}")/faulty_release.c"
@@ -117,8 +118,9 @@ coverage() { kubectl get lease "$fenced_node" --namespace kube-node-lease --outp
 fenced=$(kubectl get pods --field-selector "spec.nodeName=$fenced_node" --output 'jsonpath={.items[0].metadata.uid}')
 eventually 60 shows "$fenced" coverage
 apply "$new" > "$work/last" 2>&1 &
+applying=$!
 watch_shows 300 fencing-suspended=true kubectl get pods --show-labels
-wait $! || die "$(< "$work/last")"
+wait $applying || die "$(< "$work/last")"
 has "$(< "$work/last")" 'Saved and proved the snapshot'
 has "$(< "$work/last")" 'All machines run this build'
 eventually 60 shows "$fenced" coverage
