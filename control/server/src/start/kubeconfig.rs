@@ -208,6 +208,7 @@ mod tests {
             },
             own_url: None,
             issued_at: caravel_host::clock::machine(),
+            is_outdated: false,
         };
         let path = written.path.clone();
         let read = || fs::read_to_string(&path).unwrap();
