@@ -20,7 +20,7 @@ pub async fn run(admin: &AdminArgs, node: &str, force: bool) -> anyhow::Result<(
         println!("Deleted all join tokens ({ids}). `caravel token create` makes a new one.");
     }
     println!(
-        "Replace the Secrets that the machine could read, and save a snapshot: restoring an earlier one undoes the revocation."
+        "Replace the Secrets that the machine could read, and save a snapshot: restoring an earlier one on a new machine undoes the revocation."
     );
     for warning in response.warnings {
         eprintln!("warning: {warning}");
