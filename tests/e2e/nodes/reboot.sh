@@ -63,11 +63,12 @@ eventually 30 gives 2 runs critical
 is "$(runs low) $(runs critical) $(main critical lastState.terminated.exitCode)" '1 2 0'
 ok "a shutdown stops pods by priority, with their hooks; those without a controller return"
 
-pod late 'restartPolicy: Never' 'trap "exit 1" TERM; sleep 3600 & wait'
+pod late 'restartPolicy: Never' "$idle"
 kubectl wait --for=condition=Ready pod/late --timeout=90s > /dev/null
 lab stop server-1
 lab reboot node-1 --graceful
 lab start server-1
 watch_shows 90 'Failed Terminated TerminationByKubelet' kubectl get pod late \
   --output 'jsonpath={.status.phase} {.status.reason} {.status.conditions[?(@.type=="DisruptionTarget")].reason}'
-ok "a shutdown without a server is reported after the boot"
+is "$(main late state.terminated.exitCode) $(main late state.terminated.reason)" '0 Interrupted'
+ok "a shutdown without a server is reported after the boot, and completes no work"

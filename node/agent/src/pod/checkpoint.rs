@@ -27,6 +27,9 @@ pub(super) struct Stopping {
     pub message: String,
     /// The container restarts whatever its exit code.
     pub restarts: bool,
+    /// The pod fails whatever the container's exit code.
+    #[serde(default)]
+    pub fails_pod: bool,
 }
 
 impl Stopping {
@@ -81,10 +84,10 @@ impl Checkpoint {
     fn write_stop(&self, stopping: &Stopping) -> io::Result<()> {
         let mut file = File::create(self.path(STOP))?;
         file.write_all(&serde_json::to_vec(stopping)?)?;
-        if stopping.restarts {
+        if stopping.restarts || stopping.fails_pod {
             // The container may exit with 0 on the stop signal, and that exit code is stored on
             // disk. Sync this file too, or after a power failure the container would count as
-            // completed and would not restart.
+            // completed.
             file.sync_all()?;
             File::open(&self.directory)?.sync_all()?;
         }
@@ -115,6 +118,7 @@ pub(super) fn restore(pod_directory: &Path, observed: &mut Observed, now: Timest
         }
         if let Some(stopping) = checkpoint.stopping() {
             last.must_restart = stopping.restarts;
+            last.is_unfinished |= stopping.fails_pod;
             observed
                 .kill_requests
                 .insert(last.id.clone(), stopping.resumed(now));

@@ -19,6 +19,9 @@ use k8s_openapi::api::core::v1::{
 use crate::admission::{Pending, Refusal};
 use crate::pod::termination::Termination;
 
+/// The termination reason of a container that exited with 0 when the node stopped its work.
+pub(crate) const UNFINISHED: &str = "Interrupted";
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
     /// Why node admission rejected the pod.
@@ -193,6 +196,9 @@ pub(crate) struct Attempt {
     /// The node stops this attempt in order to restart the container, so a new attempt follows
     /// regardless of the exit code.
     pub must_restart: bool,
+    /// The node has stopped this attempt for good before its work was done, so the pod fails
+    /// regardless of the exit code.
+    pub is_unfinished: bool,
     /// The attempt began before a `RestartAllContainers` restart, so a new attempt follows
     /// regardless of the exit code.
     pub superseded: bool,
@@ -218,6 +224,8 @@ impl Attempt {
             "Unknown"
         } else if exit.oom {
             "OOMKilled"
+        } else if exit.code == 0 && self.is_unfinished {
+            UNFINISHED
         } else if exit.code == 0 {
             "Completed"
         } else {

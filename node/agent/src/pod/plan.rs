@@ -82,6 +82,8 @@ pub(crate) struct Stop {
     pub message: String,
     /// Whether the container restarts regardless of its exit code.
     pub restarts: bool,
+    /// Whether the pod fails regardless of the container's exit code.
+    pub fails_pod: bool,
     /// The IDs of the containers that must exit before this container gets its stop signal. Its
     /// preStop hook runs without waiting for them.
     pub after: Vec<String>,
@@ -327,12 +329,14 @@ fn step_for_running(
         return None;
     }
     if let Some(request) = kill::request(spec, container, role, attempt, observed) {
+        let restarts = request.restarts || kill::interrupts_work(spec, &container.name);
         return Some(Step::Stop(Stop {
             container: container.name.clone(),
             id: attempt.id.clone(),
             grace: request.grace.unwrap_or_else(|| grace(pod)),
             message: request.message,
-            restarts: request.restarts,
+            restarts,
+            fails_pod: !restarts && kill::fails_pod(pod, &container.name),
             after: Vec::new(),
         }));
     }
@@ -378,6 +382,7 @@ fn remaining_grace(pod: &Pod, observed: &Observed, now: Timestamp) -> i64 {
 fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
     let remaining = remaining_grace(pod, observed, now);
     let will_resume = observed.suspended.is_some() && !is_terminating(pod, observed, now);
+    let is_phase_decided = phase::outcome(pod, observed, now).is_final();
     let mut steps = Vec::new();
     for (container, attempt) in observed
         .attempts
@@ -401,13 +406,16 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
             .kill_requests
             .get(&attempt.id)
             .and_then(|request| request.grace);
+        // Work that a suspension interrupts must run again, even if the container exits with 0.
+        let restarts = will_resume && kill::interrupts_work(spec, container);
+        let runs_again = restarts || attempt.superseded;
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
             grace: kill_grace.map_or(remaining, |kill_grace| kill_grace.min(remaining)),
             message: format!("Stopping container {container}"),
-            // Work that a suspension interrupts must run again, even if the container exits with 0.
-            restarts: will_resume && kill::interrupts_work(spec, container),
+            restarts,
+            fails_pod: !runs_again && !is_phase_decided && kill::fails_pod(pod, container),
             after,
         }));
     }

@@ -11,7 +11,7 @@ use caravel_runtime::{Container as RuntimeContainer, ContainerState, Exit, Sandb
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, Probe};
 
-use super::observed::{Attempt, Observed, Probes, Stage};
+use super::observed::{Attempt, Observed, Probes, Stage, UNFINISHED};
 use super::resize::cpu_and_memory;
 use crate::container::label;
 use crate::container::qos::inherited;
@@ -207,6 +207,7 @@ fn attempt_from_runtime(record: &RuntimeContainer, now: Timestamp) -> Attempt {
         start_failed: false,
         is_from_old_sandbox: false,
         must_restart: false,
+        is_unfinished: false,
         superseded: false,
     };
     if record.earlier_boot {
@@ -253,6 +254,7 @@ fn attempts_from_status(
             message: ended.and_then(|terminated| terminated.message.clone()),
             exit_seen_at: now,
             must_restart: false,
+            is_unfinished: reason == Some(UNFINISHED),
             superseded: false,
             start_failed: reason == Some("StartError"),
             is_from_old_sandbox: sandbox_since

@@ -57,6 +57,7 @@ fn attempt(restart_count: u32, consecutive_restarts: u32, state: ContainerState)
         start_failed: false,
         is_from_old_sandbox: false,
         must_restart: false,
+        is_unfinished: false,
         superseded: false,
     }
 }

@@ -85,6 +85,7 @@ impl Actor {
             grace,
             message,
             restarts,
+            mut fails_pod,
             after,
         } = stop;
         let name = container.as_str();
@@ -106,6 +107,8 @@ impl Actor {
         if let Some(attempt) = attempts.find(|attempt| attempt.id == id) {
             must_restart = attempt.must_restart || restarts;
             attempt.must_restart = must_restart;
+            fails_pod |= attempt.is_unfinished;
+            attempt.is_unfinished = fails_pod;
         }
         // The stop is recorded on disk, so that a restarted daemon can resume it.
         let checkpoint = self.checkpoint(name, &id);
@@ -114,6 +117,7 @@ impl Actor {
             grace,
             message: message.clone(),
             restarts: must_restart,
+            fails_pod,
         };
         // The readiness probe keeps running, because endpoints report whether a terminating pod is
         // still serving.
@@ -419,6 +423,7 @@ impl Actor {
             start_failed: false,
             is_from_old_sandbox: false,
             must_restart: false,
+            is_unfinished: false,
             superseded: false,
         };
         let kind = metrics::container_type(&self.pod, &name);

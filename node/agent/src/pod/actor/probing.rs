@@ -51,6 +51,10 @@ impl Actor {
                 unwind::catch_panic(handler::run(runtime, &id, &container, ip, &hook)).await;
             if result.is_ok() {
                 spawn_blocking(move || checkpoint.finish_hook()).await;
+            } else {
+                // A hook also fails if its container has simply finished. Let that exit be
+                // recorded first, because a container that the node kills never counts as completed.
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
             StepResult::Hooked(name, id, result)
         });

@@ -7,7 +7,7 @@
 //!
 //! An *attempt* is one run of a container.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use super::order::{Role, containers, image};
 use crate::pod::observed::{Attempt, KillRequest, Observed, ProbeType};
@@ -83,8 +83,7 @@ pub(crate) fn for_volume(
     })
 }
 
-/// The kill for a failed postStart hook. As upstream, the exit code and the restart policy decide
-/// whether the container restarts, because a hook also fails if its container has simply finished.
+/// The kill for a failed postStart hook. The restart policy decides whether the container restarts.
 pub(crate) fn for_hook() -> KillRequest {
     KillRequest {
         message: "FailedPostStartHook".into(),
@@ -93,7 +92,7 @@ pub(crate) fn for_hook() -> KillRequest {
     }
 }
 
-/// Whether a container that is stopped for a reboot or a new sandbox must run again even if it
+/// Whether a container that the node stops in a pod that continues must run again even if it
 /// exits with 0. Otherwise its interrupted work would count as finished.
 pub(crate) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
@@ -104,6 +103,21 @@ pub(crate) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
         Role::Init => policy(spec, container) != Some("Never"),
         Role::Sidecar | Role::Ephemeral => false,
     })
+}
+
+/// Whether the pod must fail if the node stops this container for good, even if the container exits
+/// with 0. That holds for the main containers of a pod that runs to completion. The exception is a
+/// pod without a Job that a client simply deleted: as upstream, its exit codes decide.
+pub(crate) fn fails_pod(pod: &Pod, name: &str) -> bool {
+    let is_work = pod.spec.as_ref().is_some_and(|spec| {
+        matches!(spec.restart_policy.as_deref(), Some("Never" | "OnFailure"))
+            && spec.containers.iter().any(|main| main.name == name)
+    });
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let has_job = owners.any(|owner| owner.api_version == "batch/v1" && owner.kind == "Job");
+    let is_disrupted = caravel_pod::status::condition(pod, "DisruptionTarget")
+        .is_some_and(|condition| condition.status == "True");
+    is_work && (pod.metadata.deletion_timestamp.is_none() || has_job || is_disrupted)
 }
 
 fn policy<'a>(spec: &'a PodSpec, container: &'a Container) -> Option<&'a str> {

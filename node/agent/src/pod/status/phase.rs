@@ -148,9 +148,8 @@ fn of_containers(pod: &Pod, observed: &Observed) -> Phase {
             None => running = true,
             Some(exit) => {
                 will_restart |= restarts(spec, container, Role::Main, last);
-                // A container that the node killed in order to restart it has not finished its
-                // work, even if it exited with 0.
-                failed |= exit.code != 0 || last.must_restart;
+                // A container that the node has stopped may exit with 0 before its work is done.
+                failed |= exit.code != 0 || last.must_restart || last.is_unfinished;
             }
         }
     }

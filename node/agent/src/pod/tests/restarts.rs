@@ -11,6 +11,7 @@ use std::path::Path;
 use super::*;
 use crate::pod::checkpoint::{Checkpoint, Stopping, restore};
 use crate::pod::plan::backoff::reset_for_changed_containers;
+use crate::pod::plan::kill::for_hook;
 
 /// Returns the steps that a restarted daemon plans after the container's `last` run. `directory`
 /// holds the *checkpoints*: files that record a postStart hook or a stop that is in progress.
@@ -70,8 +71,64 @@ fn a_restarted_daemon_finishes_an_interrupted_stop() {
             grace: 30,
             message: "unhealthy".into(),
             restarts,
+            fails_pod: false,
         });
         assert_eq!(planned(directory.path(), pod, last, now), expected);
+    }
+}
+
+#[test]
+fn a_container_that_exits_with_0_when_the_node_stops_it_has_not_completed() {
+    let (bare, fine) = (one("Never"), "Succeeded Completed");
+    let mut of_job = one("OnFailure");
+    let owners = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j"}]);
+    of_job.metadata.owner_references = serde_json::from_value(owners).unwrap();
+    let mut preempted = deleted(bare.clone(), 30);
+    let disrupted = json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]});
+    preempted.status = serde_json::from_value(disrupted).unwrap();
+    for (pod, event, expected) in [
+        (&of_job, "shutdown", "Failed Interrupted"),
+        (&bare, "shutdown", "Failed Interrupted"),
+        (&bare, "suspension", "Failed Interrupted"),
+        (&bare, "kill", "Failed Interrupted"),
+        (&preempted, "", "Failed Interrupted"),
+        (&deleted(of_job.clone(), 30), "", "Failed Interrupted"),
+        // The container runs again.
+        (&of_job, "kill", "Running"),
+        (&of_job, "suspension", "Running"),
+        // No work is lost, or the user wanted the pod gone.
+        (&one("Always"), "shutdown", fine),
+        (&deleted(bare.clone(), 30), "", fine),
+    ] {
+        let mut observed = with(ready(), "main", vec![running(0)]);
+        match event {
+            "shutdown" => {
+                let shutdown = json!({"cause": "Shutdown", "message": "", "grace": 30});
+                observed.termination = serde_json::from_value(shutdown).unwrap();
+            }
+            "suspension" => observed.suspended = Some(30),
+            "kill" => drop(observed.kill_requests.insert("id0".into(), for_hook())),
+            _ => {}
+        }
+        let Some(Step::Stop(stop)) = plan(pod, &observed, at(0)).pop() else {
+            panic!("{event} stops nothing");
+        };
+        // The daemon restarts between the stop and the exit.
+        let directory = tempfile::tempdir().unwrap();
+        checkpoint_in(directory.path()).begin_stop(&Stopping {
+            since: at(0),
+            grace: stop.grace,
+            message: stop.message,
+            restarts: stop.restarts,
+            fails_pod: stop.fails_pod,
+        });
+        let mut observed = with(observed, "main", vec![succeeded()]);
+        restore(directory.path(), &mut observed, at(1));
+        let new = status(pod, &observed, None, at(1));
+        let state = new.container_statuses.unwrap().remove(0).state.unwrap();
+        let reason = state.terminated.and_then(|end| end.reason);
+        let (phase, reason) = (new.phase.unwrap(), reason.unwrap_or_default());
+        assert_eq!(format!("{phase} {reason}").trim(), expected, "{event}");
     }
 }
 
