@@ -22,9 +22,13 @@ token=$(pod_token before)
 jq -r '.client_cert, .client_key' "$host/lib/node/tls/identity.json" > "$work/node.pem"
 for service in dns ingress; do jq -r ".services.$service | .cert, .key" "$host/lib/node/tls/identity.json" > "$work/$service.pem"; done
 kubectl delete node node-1 --wait=false > /dev/null
+eventually 30 grep 'the Node node-1 was deleted' "$LAB/logs/node-1.log"
+lab stop node-1
+gives '' kubectl get node node-1 --ignore-not-found --output name
+lab start node-1
 eventually 30 api /api/v1/nodes/node-1
 old_credentials_get 200
-ok "a node that was only deleted returns"
+ok "a node that was only deleted returns when its daemon starts, and no sooner"
 
 kubectl patch node node-1 -p '{"metadata": {"finalizers": ["example.com/stay"]}}' > /dev/null
 "$CARAVEL" certificate revoke node-1

@@ -90,7 +90,7 @@ for node in node-1 node-2; do eventually 60 shows "working on $node" kubectl log
 kubectl delete deployment busy --wait=false
 ok "the application is autoscaled over both nodes, and its logs are read"
 
-# Its daemon would register it again.
+# WireGuard outlives the daemon.
 lab kill node-2
 near=$(field pod/on-1 '{.status.podIP}')
 from_node() { on node-2 "curl -sS -m 3 --noproxy '*' http://$near:8080/"; }

@@ -55,11 +55,15 @@ eventually 60 reaches
 is "$(restarts)" '0 0'
 ok "a node follows its address and gets a certificate for it; a configured address that is gone is reported"
 
-# The lower range becomes free, and the node that keeps running gets it when it registers again.
+# The lower range becomes free, and the node whose pods keep running gets it when it registers again.
 read -r low high <<< "$(kubectl get nodes --sort-by=.spec.podCIDR --output 'jsonpath={.items[*].metadata.name}')"
 range=$(kubectl get node "$low" --output 'jsonpath={.spec.podCIDR}')
 lab stop "$low"
 kubectl delete node "$low" "$high" > /dev/null
+eventually 30 grep "the Node $high was deleted" "$LAB/logs/$high.log"
+lab stop "$high"
+gives '' kubectl get nodes --output name
+lab start "$high"
 watch_shows 35 "$range" kubectl get node "$high" --output 'jsonpath={.spec.podCIDR}'
 lab start "$low"
 watch_shows 60 "${range%0/24}" kubectl get pod "on-${high#node-}" --output 'jsonpath={.status.podIP}'

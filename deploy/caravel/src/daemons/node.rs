@@ -244,6 +244,7 @@ async fn run_with_identity(
     // Create the node's directories, and restrict their permissions.
     caravel_agent::restrict_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
+    config.daemon.cluster_file = servers.cluster_file();
     // From here on, every client connects to the local load balancer, which knows the servers.
     let direct_servers = std::mem::replace(
         &mut config.client.servers,

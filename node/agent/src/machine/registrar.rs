@@ -19,8 +19,11 @@ use tokio::sync::watch;
 use super::refused_labels::{self, Labels};
 use super::{clone_guard, cloud_provider, node_status};
 use crate::config::NodeConfig;
+use crate::config::daemon::Membership;
 
 const RETRY: Duration = Duration::from_secs(1);
+/// How often a deleted Node is looked for.
+const DELETED_RETRY: Duration = Duration::from_secs(5);
 const NOT_FOUND: u16 = 404;
 const ALREADY_EXISTS: u16 = 409;
 
@@ -35,13 +38,34 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Registers the node, and retries until that succeeds.
+    /// Registers the node, and retries until that succeeds. If the Node was deleted while this daemon
+    /// ran, this function waits until the Node exists again or the datastore is restored.
     pub async fn register(&self) -> Node {
         let node = &self.config.name;
         let mut labels = node_status::labels(&self.config);
+        let daemon = &self.config.daemon;
+        // The warning is shown until it is dropped.
+        let mut deleted_warning = None;
         loop {
-            match Box::pin(self.try_register(&labels)).await {
-                Ok(registered) => return registered,
+            let cluster = caravel_host::blocking(|| daemon.cluster());
+            let may_create = daemon.membership.lock().may_create_node(cluster.as_ref());
+            match Box::pin(self.try_register(&labels, may_create)).await {
+                Ok(registered) => {
+                    if !self.config.is_offline() {
+                        *daemon.membership.lock() = Membership::Registered(cluster);
+                    }
+                    return registered;
+                }
+                Err(error) if code(&error) == Some(NOT_FOUND) && !may_create => {
+                    deleted_warning.get_or_insert_with(|| {
+                        let problem = format!("the Node {node} was deleted");
+                        let remedy = "restart the daemon to register it again";
+                        tracing::warn!("{problem}: {remedy}");
+                        Warning::problem(problem, remedy)
+                    });
+                    tokio::time::sleep(DELETED_RETRY).await;
+                    continue;
+                }
                 Err(error) => {
                     tracing::warn!(error = message(&error), node, "node not registered yet");
                     if refused_labels::is_refusal(&error) {
@@ -88,11 +112,11 @@ impl Registrar {
         Ok(())
     }
 
-    async fn try_register(&self, labels: &Labels) -> kube::Result<Node> {
+    async fn try_register(&self, labels: &Labels, may_create: bool) -> kube::Result<Node> {
         let nodes = caravel_client::Api::<Node>::all(self.api.client());
         let name = &self.config.name;
         let node = match self.api.request(nodes.get(name)).await {
-            Err(error) if code(&error) == Some(NOT_FOUND) => {
+            Err(error) if code(&error) == Some(NOT_FOUND) && may_create => {
                 let node = self.new_node(labels);
                 match self
                     .api

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use caravel_client::fence::Cluster;
 use caravel_host::{blocking, spawn_blocking};
 use caravel_images::{Image, Images};
 use caravel_net::node::is_ready;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::registrar::Registrar;
 use super::{cloud_provider, extended_resources, node_status};
 use crate::config::NodeConfig;
+use crate::config::daemon::Membership;
 use crate::container::handler;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -53,7 +55,7 @@ pub(crate) struct StatusReporter {
     /// The watch cache, which holds this Node. It shows what others have written, such as
     /// `Ready=Unknown` after the node was unreachable.
     pub nodes: Store<Node>,
-    /// Registers a deleted Node again.
+    /// Registers the Node again if a restore of the datastore has lost it.
     pub registrar: Registrar,
     /// Set by the first run, so that a restart of this task does not repeat the start-up Events.
     pub has_started: Arc<AtomicBool>,
@@ -61,6 +63,8 @@ pub(crate) struct StatusReporter {
 
 /// The inputs of one status.
 struct Observed {
+    /// A write after each restore shows whether the Node has survived that restore.
+    cluster: Option<Cluster>,
     health: Health,
     machine: Machine,
     images: Vec<Image>,
@@ -70,7 +74,8 @@ struct Observed {
 
 impl Observed {
     fn differs(&self, other: &Self) -> bool {
-        self.health != other.health
+        self.cluster != other.cluster
+            || self.health != other.health
             || self.images != other.images
             || self.devices != other.devices
             || self.machine.size() != other.machine.size()
@@ -173,7 +178,7 @@ impl StatusReporter {
             }
 
             // A Node that has left the cache is probably deleted. Write anyway: if that fails with
-            // 404, the Node is registered again.
+            // 404, the registrar decides whether the Node is created again.
             if has_left_cache || self.needs_write(&tracker, &observed) {
                 match Box::pin(self.write(&tracker.node, &observed)).await {
                     Ok(response) => tracker.record_write(response, observed),
@@ -237,6 +242,7 @@ impl StatusReporter {
         let health = self.health.borrow_and_update().clone();
         let devices = self.devices.counts().borrow().clone();
         Observed {
+            cluster: blocking(|| self.config.daemon.cluster()),
             health,
             machine,
             images: images.unwrap_or_default(),
@@ -255,6 +261,7 @@ impl StatusReporter {
             machine,
             images,
             devices,
+            ..
         } = observed;
         let now = caravel_api::time::now();
         let mut status = node_status::status(&self.config, machine, images, health, node, now);
@@ -282,6 +289,10 @@ impl StatusReporter {
             .request(nodes.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)))
             .await?;
         *self.config.daemon.reported.lock() = Some(written.clone());
+        if !self.config.is_offline() {
+            let membership = Membership::Registered(observed.cluster.clone());
+            *self.config.daemon.membership.lock() = membership;
+        }
         self.reported_health.send_replace(observed.health.clone());
         caravel_upgrade::readiness::record_ready_condition(observed.health.is_ready());
         if observed.health.is_ready() && !is_ready(node) {
