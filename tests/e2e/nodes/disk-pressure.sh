@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A pod fills its node's disk, then its inodes. The node evicts that pod and no other, and the pressure ends.
 # seconds: 20
-# long: 60
+# long: 80
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -41,3 +41,22 @@ ok "a hard threshold evicts at once, a soft one with a grace period, and only th
 
 kubectl wait --for=delete pod/bytes --timeout=60s > /dev/null
 ok "terminated pods above the threshold are deleted"
+
+lab stop node-1
+lab exec node-1 -- sh -c 'mkdir -p /var/lib/kubelet/volumes /var/lib/caravel/node/volumes && mount --bind /var/lib/kubelet/volumes /var/lib/caravel/node/volumes'
+lab start node-1
+kubectl create -f - > /dev/null << 'END'
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {volumes: [{name: d, persistentVolumeClaim: {claimName: data}}], containers: [
+  {name: main, image: "busybox:1.36", volumeMounts: [{name: d, mountPath: /d}],
+   command: [sh, -c, 'while :; do head -c 2000000 /dev/zero >> /d/log; sleep 0.2; done']}]}}
+END
+watch_shows 90 'more than its size of 1Mi' kubectl get pod writer --output 'jsonpath={.status.message}'
+lab exec node-1 -- sh -c 'cat /dev/zero > /var/lib/kubelet/volumes/rest' 2> /dev/null || true
+watch_shows 40 True node_condition node-1 DiskPressure status
+# The node evicts in the same check that sets the condition.
+sleep 3
+is "$(kubectl get pod modest --output 'jsonpath={.status.phase}:{.status.reason}')" Running:
+ok "a pod whose volume is over its size is stopped, and a pod that would free nothing is not"

@@ -155,7 +155,7 @@ impl Assembly {
                 self.shared.events.clone(),
             ),
             storage: StorageMonitor::new(
-                paths.clone(),
+                &self.config,
                 self.platform.machine.clone(),
                 self.platform.runtime.clone(),
                 self.platform.mounter.clone(),

@@ -145,8 +145,8 @@ enum StepResult {
     /// The error message of each volume that could not be updated.
     Refreshed(Vec<String>),
     Resized(Box<Change>, Result<(), StepError<ResizeError>>),
-    /// The pod has exceeded a storage limit. The text is the eviction message.
-    OverLimit(String),
+    /// The pod has exceeded a storage limit. These are the eviction's message and grace period.
+    OverLimit(String, i64),
     /// The step has nothing to record.
     Finished,
 }

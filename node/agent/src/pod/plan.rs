@@ -364,8 +364,12 @@ pub(crate) fn grace_limit(observed: &Observed) -> i64 {
 
 /// The seconds that are left of the grace period which all containers of a stopping pod share.
 fn remaining_grace(pod: &Pod, observed: &Observed, now: Timestamp) -> i64 {
-    // `RestartAllContainers` kills the containers without a grace period.
-    if observed.is_restarting_all {
+    // `RestartAllContainers` kills the containers without a grace period, and so does the eviction
+    // of a pod that is filling the disk.
+    let is_filling_disk = (observed.termination.as_ref()).is_some_and(|termination| {
+        termination.cause == Cause::StorageLimit && termination.grace == 0
+    });
+    if observed.is_restarting_all || is_filling_disk {
         return 0;
     }
     let elapsed = observed

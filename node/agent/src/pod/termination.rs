@@ -13,7 +13,8 @@ pub(crate) const FENCED: &str = "The node's lease expired, so the pod was stoppe
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Cause {
-    /// The pod exceeded its own `ephemeral-storage` limit or an emptyDir's `sizeLimit`.
+    /// The pod exceeded its own `ephemeral-storage` limit, an emptyDir's `sizeLimit`, or the size
+    /// of a volume on a disk that is running low.
     StorageLimit,
     NodePressure,
     Shutdown,

@@ -5,7 +5,8 @@
 //! 1. `observe` measures the node, sets its pressure conditions, and returns the shortages.
 //! 2. If a disk is short, unused images, containers and logs are deleted.
 //! 3. If a shortage remains, `evict_one` evicts one pod, unless `is_waiting` finds that the
-//!    previous eviction has not taken effect yet.
+//!    previous eviction has not taken effect yet. On a short disk, the pods whose volumes are over
+//!    their size go first.
 
 pub(crate) mod admission;
 mod measure;
@@ -232,15 +233,33 @@ impl Eviction {
         } else {
             self.policy.max_pod_grace.max(IMMEDIATE_GRACE_SECONDS)
         };
-        let mut candidates = measure::candidates(self, signal).await;
         // Skip pods that are already being stopped with this grace period or a shorter one.
         // Otherwise a pod that cannot be stopped would be selected forever.
-        candidates.retain(|candidate| {
+        let is_new = |uid: &str| {
             let stop_requests = self.stop_requests.borrow();
-            stop_requests
-                .get(&candidate.uid)
-                .is_none_or(|stop_request| stop_request.grace() > grace)
-        });
+            (stop_requests.get(uid)).is_none_or(|stop_request| stop_request.grace() > grace)
+        };
+        let mut over_size = caravel_host::blocking(|| measure::over_size(self, signal));
+        over_size.retain(|(uid, _)| is_new(uid));
+        if !over_size.is_empty() {
+            for (uid, message) in over_size {
+                let cause = Cause::StorageLimit;
+                self.evict(
+                    state,
+                    shortage,
+                    uid,
+                    Termination {
+                        cause,
+                        message,
+                        grace,
+                    },
+                );
+            }
+            return true;
+        }
+        let mut candidates = measure::candidates(self, signal).await;
+        let least = rank::least_usage(signal, shortage.threshold);
+        candidates.retain(|candidate| candidate.used >= least && is_new(&candidate.uid));
         let Some(victim) = rank::first(candidates) else {
             return false;
         };
@@ -256,21 +275,31 @@ impl Eviction {
             show(victim.used),
             show(victim.requested)
         );
-        metrics::count(&METRICS.evictions, &[signal.name()]);
-        tracing::warn!(uid = victim.uid, signal = signal.name(), "evicting a pod");
-        let termination = Termination {
-            cause: Cause::NodePressure,
-            message,
-            grace,
-        };
+        let cause = Cause::NodePressure;
+        self.evict(
+            state,
+            shortage,
+            victim.uid,
+            Termination {
+                cause,
+                message,
+                grace,
+            },
+        );
+        true
+    }
+
+    fn evict(&self, state: &mut State, shortage: Shortage, uid: String, termination: Termination) {
+        let signal = shortage.signal.name();
+        metrics::count(&METRICS.evictions, &[signal]);
+        tracing::warn!(uid, signal, "evicting a pod");
         let stop_request = StopRequest::Terminate(termination);
         self.stop_requests
-            .send_modify(|all| drop(all.insert(victim.uid.clone(), stop_request)));
+            .send_modify(|all| drop(all.insert(uid.clone(), stop_request)));
         state.last = Some(LastEviction {
-            uid: victim.uid,
+            uid,
             at: Instant::now(),
-            soft,
+            soft: shortage.soft,
         });
-        true
     }
 }

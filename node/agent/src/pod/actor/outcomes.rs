@@ -165,7 +165,9 @@ impl Actor {
         let lost = self.lost_mounts.0.clone();
         self.spawn(move |executors, pod| async move {
             let exceeded = unwind::restart_on_panic(|| executors.storage.watch(&pod, &lost)).await;
-            exceeded.map_or(StepResult::Finished, StepResult::OverLimit)
+            exceeded.map_or(StepResult::Finished, |why| {
+                StepResult::OverLimit(why, IMMEDIATE_GRACE_SECONDS)
+            })
         });
     }
 
@@ -210,7 +212,13 @@ impl Actor {
             StepResult::Sandbox(Err(error)) => self.sandbox_failed(error, retry_at),
             StepResult::Volumes(Ok(paths)) => {
                 self.setup_failures = 0;
-                self.volumes = paths;
+                self.volumes = paths.clone();
+                self.spawn(move |executors, pod| async move {
+                    let guard = || executors.storage.guard_disk(&pod, &paths);
+                    // The pod gets no grace period, in which it would fill the disk.
+                    (unwind::restart_on_panic(guard).await)
+                        .map_or(StepResult::Finished, |why| StepResult::OverLimit(why, 0))
+                });
                 self.spawn(move |executors, pod| async move {
                     // Run the periodic work for the pod's CSI volumes.
                     unwind::restart_on_panic(|| executors.volumes.claims().maintain(&pod)).await;
@@ -262,11 +270,11 @@ impl Actor {
                         .pod(&self.pod, Kind::Warning, "FailedMount", message);
                 }
             }
-            StepResult::OverLimit(message) => {
+            StepResult::OverLimit(message, grace) => {
                 let termination = Termination {
                     cause: Cause::StorageLimit,
                     message,
-                    grace: IMMEDIATE_GRACE_SECONDS,
+                    grace,
                 };
                 // Evict the pod.
                 self.apply_stop_request(StopRequest::Terminate(termination), now);

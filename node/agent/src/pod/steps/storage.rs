@@ -22,11 +22,15 @@ use caravel_volumes::Mounter;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::config::NodeConfig;
+use crate::config::eviction::EvictionPolicy;
 use crate::pod::paths::PodPaths;
 
+mod guard;
 mod monitor;
 mod mounts;
 
+pub(crate) use guard::over_size_message;
 pub(crate) use mounts::LostMount;
 
 const PERIOD: Duration = Duration::from_secs(10);
@@ -41,13 +45,14 @@ pub(crate) struct StorageMonitor {
     api: Api,
     pods: Pods,
     events: Events,
+    eviction: EvictionPolicy,
     /// Allows only one volume's files to be counted at a time.
     counting: Arc<Semaphore>,
 }
 
 impl StorageMonitor {
     pub fn new(
-        paths: PodPaths,
+        config: &NodeConfig,
         machine: Arc<dyn MachineInfo>,
         runtime: Arc<dyn Runtime>,
         mounter: Arc<dyn Mounter>,
@@ -56,7 +61,8 @@ impl StorageMonitor {
         events: Events,
     ) -> Self {
         Self {
-            paths,
+            paths: PodPaths::new(config),
+            eviction: config.eviction.clone(),
             machine,
             runtime,
             mounter,

@@ -17,6 +17,7 @@ use super::pressure::{Level, Levels};
 use super::rank::Candidate;
 use crate::config::eviction::Signal;
 use crate::pod::paths::PodPaths;
+use crate::pod::steps::storage::over_size_message;
 
 /// Measures every signal. If `system-reserved` includes memory, the result has a second memory
 /// level, for the cgroup of all pods. That level is upstream's `allocatableMemory.available`.
@@ -78,6 +79,21 @@ pub(super) fn is_measured_by(paths: &PodPaths, signal: Signal, path: &Path) -> b
     };
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     device(path).is_some_and(|found| Some(found) == device(measured))
+}
+
+/// Finds the running pods that have a volume which is over its size, on the disk whose free bytes
+/// the signal measures. Returns their UIDs and eviction messages. This function blocks.
+pub(super) fn over_size(eviction: &Eviction, signal: Signal) -> Vec<(String, String)> {
+    let mut views = eviction.pods.list();
+    views.retain(|view| matches!(signal, Signal::NodeFs | Signal::ImageFs) && !view.cleaned);
+    let of_pod = |view: &PodView| {
+        view.volumes.iter().find_map(|(name, path)| {
+            let [size, _, used] = eviction.pods.volume_usage(path)?[0]?;
+            (used > size && is_measured_by(&eviction.paths, signal, path))
+                .then(|| (view.uid.clone(), over_size_message(name, size, used)))
+        })
+    };
+    views.iter().filter_map(|view| of_pod(view)).collect()
 }
 
 /// Measures every pod that has not terminated. A pod that is being deleted is included, because its

@@ -9,11 +9,25 @@ use std::cmp::Reverse;
 use caravel_node_state::pods::is_static;
 use caravel_pod::spec::CRITICAL;
 
+use crate::config::eviction::Signal;
+
 pub(super) struct Candidate {
     pub uid: String,
     pub priority: i32,
     pub used: i64,
     pub requested: i64,
+}
+
+/// The least that a pod must use to be evicted for this signal and threshold. A disk may be full of
+/// data that no eviction frees, such as that of volumes. Every pod would then be evicted in turn for
+/// its few bytes of logs.
+pub(super) fn least_usage(signal: Signal, threshold: i64) -> i64 {
+    let cap = match signal {
+        Signal::NodeFs | Signal::ImageFs => 100 << 20,
+        Signal::NodeFsInodes | Signal::ImageFsInodes => 10_000,
+        Signal::Memory | Signal::Pids => 0,
+    };
+    (threshold / 10).min(cap)
 }
 
 /// Returns the pod to evict. Critical pods, static pods, and pods that would free nothing are never selected.
@@ -66,6 +80,18 @@ mod tests {
             };
             let chosen = first(pods.into_iter().map(candidate).collect());
             assert_eq!(chosen.map(|candidate| candidate.uid).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_pod_that_would_free_little_of_a_disk_is_spared() {
+        for (signal, threshold, expected) in [
+            (Signal::NodeFs, 50 << 20, 5 << 20),
+            (Signal::ImageFs, 10 << 30, 100 << 20),
+            (Signal::NodeFsInodes, 1000, 100),
+            (Signal::Memory, 100 << 20, 0),
+        ] {
+            assert_eq!(least_usage(signal, threshold), expected, "{signal:?}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //! `Monitor::check` finds the first of these problems, and `Monitor::run` reports it in an Event:
 //!
 //! 1. The node or a container cannot read the volume.
-//! 2. The volume is full, or exceeds its claim's size. The pod is not evicted, because a
-//!    replacement pod would get the same volume.
+//! 2. The volume is full, or exceeds its claim's size. The pod is evicted for that only once
+//!    the disk runs low.
 //! 3. The mount lacks something that its options request, such as `nosuid` or file locking.
 //!
 //! Calls that could hang on a volume run on their own thread, through `detached`. That function
@@ -172,10 +172,7 @@ impl Monitor<'_> {
         if self.checked_device != Some(space.device) {
             self.check_mount_options(path, space.device).await;
         }
-        let is_local = path
-            .iter()
-            .any(|component| component == "kubernetes.io~local-volume");
-        if is_local && Instant::now() >= self.next_count {
+        if is_local(path) && Instant::now() >= self.next_count {
             self.next_count = Instant::now() + COUNT_PERIOD;
             self.count(path, &space).await;
         }
@@ -226,7 +223,7 @@ impl Monitor<'_> {
             return;
         };
         if let Some(mount) = mount_if_any {
-            let Ok(volume) = self.bound_volume().await else {
+            let Ok(volume) = self.storage.bound_volume(self.pod, self.volume).await else {
                 return;
             };
             let spec = volume.and_then(|volume| volume.spec.clone());
@@ -243,12 +240,10 @@ impl Monitor<'_> {
     /// Counts the usage of a local-path volume that has no quota, and stores it in `last_count`.
     /// `disk` has the statistics that the kernel reports for the volume's path.
     async fn count(&mut self, path: &Path, disk: &Space) {
-        let Some(size) = self.local_path_size().await else {
+        let Ok(Some(size)) = self.storage.local_path_size(self.pod, self.volume).await else {
             return;
         };
-        // If the kernel reports about the volume's own size, the volume has a quota. The kernel
-        // then reports the volume's usage too, so no count is needed.
-        if disk.bytes.total.abs_diff(size) < FULL_MARGIN_BYTES {
+        if has_quota(disk, size) {
             return;
         }
         let permit = self.storage.counting.acquire().await;
@@ -267,28 +262,41 @@ impl Monitor<'_> {
             return;
         };
         self.next_count = self.next_count.max(began + began.elapsed() * COUNT_SHARE);
-        let available = size.saturating_sub(used.bytes).min(disk.bytes.available);
-        let bytes = [size, available, used.bytes];
-        let inodes = [disk.inodes.total, disk.inodes.available, used.inodes];
-        // Publish the result for the node's volume statistics. Each array is
-        // `[total, available, used]`.
-        (self.storage.pods).report_volume(path, Some([Some(bytes), Some(inodes)]));
+        self.storage
+            .publish(path, size, (used.bytes, used.inodes), disk);
         self.last_count = Some(Count {
             path: path.to_owned(),
             size_bytes: size,
             used_bytes: used.bytes,
         });
     }
+}
 
+/// Whether the path is that of a PersistentVolume on one of the node's own disks.
+pub(super) fn is_local(path: &Path) -> bool {
+    path.iter().any(|part| part == "kubernetes.io~local-volume")
+}
+
+/// Whether the kernel reports about the volume's own size, and not that of its disk. The volume then
+/// has a quota, and the kernel reports its usage too.
+pub(super) fn has_quota(disk: &Space, size: u64) -> bool {
+    disk.bytes.total.abs_diff(size) < FULL_MARGIN_BYTES
+}
+
+impl StorageMonitor {
     /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume
     /// without a claim.
-    async fn bound_volume(&self) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
+    async fn bound_volume(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+    ) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
         let mut single_volume_pod = Pod {
-            metadata: self.pod.metadata.clone(),
+            metadata: pod.metadata.clone(),
             ..Pod::default()
         };
-        single_volume_pod.spec.get_or_insert_default().volumes = Some(vec![self.volume.clone()]);
-        let claims = claims::of_pod(&self.storage.api, &single_volume_pod).await?;
+        single_volume_pod.spec.get_or_insert_default().volumes = Some(vec![volume.clone()]);
+        let claims = claims::of_pod(&self.api, &single_volume_pod).await?;
         Ok(claims
             .into_values()
             .next()
@@ -296,14 +304,30 @@ impl Monitor<'_> {
     }
 
     /// Returns the volume's size in bytes, or `None` if the local-path provisioner did not make it.
-    async fn local_path_size(&self) -> Option<u64> {
-        let Ok(Some(volume)) = self.bound_volume().await else {
-            return None;
-        };
-        if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
-            return None;
-        }
-        Some(caravel_api::storage::volume_bytes(&volume))
+    pub(super) async fn local_path_size(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+    ) -> Result<Option<u64>, ClaimError> {
+        let bound = self.bound_volume(pod, volume).await?;
+        let own =
+            bound.filter(|bound| annotation(&bound.metadata, PROVISIONED_BY) == Some(LOCAL_PATH));
+        Ok(own.map(|own| caravel_api::storage::volume_bytes(&own)))
+    }
+
+    /// Publishes a volume's counted bytes and inodes, for the node's statistics and for eviction.
+    pub(super) fn publish(
+        &self,
+        path: &Path,
+        size: u64,
+        (bytes, inodes): (u64, u64),
+        disk: &Space,
+    ) {
+        // Each array is `[total, available, used]`.
+        let available = size.saturating_sub(bytes).min(disk.bytes.available);
+        let inodes = [disk.inodes.total, disk.inodes.available, inodes];
+        self.pods
+            .report_volume(path, Some([Some([size, available, bytes]), Some(inodes)]));
     }
 }
 
