@@ -26,6 +26,9 @@ def flags(command, inherited=()):
             yield from flags([*command, below], names)
 
 
+# Defaults that a release has changed on purpose. The changelog has the step for each.
+CHANGED = {"--pod-max-pids": {"default=-1"}}
+
 found = dict(flags([]))
 if len(sys.argv) == 2:
     for flag, known in found.items():
@@ -34,5 +37,6 @@ if len(sys.argv) == 2:
 with open(sys.argv[2], encoding="utf-8") as record:
     lines = [line.strip().split(":", 1) for line in record]
 lost = [f"FAIL {flag}: was{was}, is {found.get(flag, 'gone')}"
-        for flag, was in lines if flag not in found or not set(was.split()) <= set(" ".join(found[flag]).split())]
+        for flag, was in lines
+        if flag not in found or not set(was.split()) - CHANGED.get(flag.split()[-1], set()) <= set(" ".join(found[flag]).split())]
 sys.exit("\n".join(lost) or 0)

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use caravel_node_state::machine::{LocalMachine, MachineInfo};
+use caravel_node_state::machine::{LocalMachine, MachineInfo, pid_capacity};
 
 use crate::config::allocatable::{ReservationError, SystemReserved};
 use crate::config::eviction::EvictionPolicy;
@@ -23,4 +23,15 @@ pub fn check_reservation(
         &LocalMachine.read(existing.unwrap_or(kubelet_dir)),
         eviction,
     )
+}
+
+/// Adds memory for a server that runs on this machine, unless `reserved` already has memory.
+pub fn with_server(reserved: SystemReserved) -> SystemReserved {
+    let for_server = reserved.for_server(&LocalMachine.read(Path::new("/")));
+    reserved.plus(SystemReserved::new(for_server.as_slice()))
+}
+
+/// The default of `pod-max-pids`: a quarter of the processes and threads that the kernel allows.
+pub fn default_pod_max_pids() -> Option<i64> {
+    pid_capacity().map(|capacity| capacity / 4)
 }

@@ -561,7 +561,8 @@ impl Runtime for Shims {
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {
-        Ok(stats::read(&self.hierarchy, &self.sandbox(pod_uid)?.cgroup))
+        let group = self.sandbox(pod_uid)?.cgroup;
+        Ok(stats::read_pod(&self.hierarchy, &group))
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {

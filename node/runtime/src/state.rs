@@ -156,6 +156,8 @@ pub struct Stats {
     pub page_faults: u64,
     pub major_page_faults: u64,
     pub pids: u64,
+    /// How often a limit on processes has refused a fork. Only a pod's statistics have this.
+    pub refused_forks: u64,
 }
 
 /// The disk usage of a container's writable layer. Measuring it walks the whole layer.

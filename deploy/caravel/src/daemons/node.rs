@@ -44,6 +44,7 @@ const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     args.settings.embedded_registry = args.embedded_registry;
+    args.settings.has_server = false;
     let token = inputs::token(&args)?;
     let shutdown = CancellationToken::new();
     // The drain stops the node's pods when the machine shuts down.
@@ -386,15 +387,13 @@ fn node_config(
     drain: Drain,
 ) -> anyhow::Result<NodeConfig> {
     // Configured servers come before stored ones, because an administrator may have moved a server.
-    let mut all: Vec<String> = servers.to_vec();
-    all.extend(
-        identity
-            .servers
-            .iter()
-            .filter(|s| !servers.contains(s))
-            .cloned(),
-    );
+    let stored = identity.servers.iter().filter(|url| !servers.contains(url));
+    let all = Vec::from_iter(servers.iter().chain(stored).cloned());
     let shared = settings.cni.network.resolve(&identity.network)?;
+    let mut reserved = inputs::reserved(&settings);
+    if settings.has_server {
+        reserved = caravel_agent::preflight::with_server(reserved);
+    }
     let parse_cidrs = |what: &str, text: &str| {
         text.parse::<Cidrs>()
             .with_context(|| format!("the cluster's {what} {text:?}"))
@@ -407,7 +406,7 @@ fn node_config(
         runtimes_dir: "/etc/caravel/runtimes".into(),
         image_thresholds: inputs::image_thresholds(&settings)?,
         sysctls: inputs::sysctls(&settings)?,
-        reserved: inputs::reserved(&settings),
+        reserved,
         name,
         node_ip: address,
         second_ip: None,
@@ -466,7 +465,9 @@ fn node_config(
         eviction: settings.eviction.into_policy()?,
         drain,
         daemon: DaemonState::default(),
-        pod_max_pids: Some(settings.pod_max_pids).filter(|most| *most > 0),
+        pod_max_pids: (settings.pod_max_pids)
+            .or_else(caravel_agent::preflight::default_pod_max_pids)
+            .filter(|most| *most > 0),
         max_pods: settings.max_pods,
         lease_renew: Duration::from_secs(10),
         fencing: settings.fencing.into_settings(),

@@ -43,6 +43,7 @@ impl Assembly {
             kubelet_dir: self.config.kubelet_dir.clone(),
             reserved: self.config.reserved.clone(),
             eviction: self.config.eviction.clone(),
+            pod_max_pids: self.config.pod_max_pids,
             machine: self.platform.machine.clone(),
             shims: self.platform.shims.clone()?,
             limited: self.gates.cgroup_limited.clone(),

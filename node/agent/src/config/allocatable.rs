@@ -93,13 +93,7 @@ impl SystemReserved {
     }
 
     pub(crate) fn allocatable(&self, machine: &Machine, eviction: &EvictionPolicy) -> Allocatable {
-        // The kubelet always subtracts the hard eviction threshold. Caravel subtracts it only if
-        // memory is reserved. Earlier releases never subtracted the threshold, so always
-        // subtracting it would make a full node too small for its pods after an upgrade.
-        let threshold = eviction
-            .hard
-            .get(&Signal::Memory)
-            .filter(|_| self.has_memory());
+        let threshold = eviction.hard.get(&Signal::Memory);
         let threshold = threshold.map_or(0, |amount| amount.of(machine.memory));
         Allocatable {
             cpu_milli: remaining(
@@ -122,9 +116,19 @@ impl SystemReserved {
         )
     }
 
-    /// The PID limit of the cgroup of all pods, if any PIDs are reserved.
-    pub(crate) fn pid_limit(&self, machine: &Machine) -> Option<i64> {
-        Some(remaining(machine.pids, self.0.get(PIDS)?.value()))
+    /// The PID limit of the cgroup of all pods. The default reservation is half the default eviction
+    /// threshold, so that pods are evicted before they reach this limit.
+    pub(crate) fn pid_limit(&self, machine: &Machine) -> i64 {
+        let reserved = self.0.get(PIDS).map_or(machine.pids / 40, Quantity::value);
+        remaining(machine.pids, reserved)
+    }
+
+    /// The memory to reserve for a server that shares this machine with the pods, unless the
+    /// configuration has its own reservation of memory.
+    pub(crate) fn for_server(&self, machine: &Machine) -> Option<Reservation> {
+        let total = machine.memory >> 20;
+        let mebibytes = (total / 10).clamp(256, 2048).min(total / 4);
+        (!self.has_memory()).then(|| Reservation(MEMORY, Quantity::from_bytes(mebibytes << 20)))
     }
 
     /// Fails if a reservation leaves nothing of its resource for pods.
@@ -138,7 +142,7 @@ impl SystemReserved {
             (CPU, allocatable.cpu_milli),
             (MEMORY, self.memory_limit(machine)),
             (STORAGE, allocatable.storage),
-            (PIDS, self.pid_limit(machine).unwrap_or_default()),
+            (PIDS, self.pid_limit(machine)),
         ] {
             if left == 0 && self.0.contains_key(resource) {
                 return Err(ReservationError::Exhausted(resource));
@@ -162,7 +166,7 @@ mod tests {
     /// Applies `flag`, a value of `--system-reserved`, to a test machine. Returns `[allocatable
     /// millicores, allocatable MiB of memory, allocatable bytes of storage, the cgroup's memory
     /// limit in MiB]`, and the cgroup's PID limit.
-    fn limits_with(flag: &str) -> Result<([i64; 4], Option<i64>), ReservationError> {
+    fn limits_with(flag: &str) -> Result<([i64; 4], i64), ReservationError> {
         let machine = Machine {
             cpu_milli: 2000,
             memory: 4096 << 20,
@@ -195,12 +199,12 @@ mod tests {
     #[test]
     fn reservations_reduce_allocatable_and_the_cgroup_limits() {
         for (flag, expected) in [
-            ("", Ok(([2000, 4096, 9000, 4096], None))),
-            // Allocatable memory also excludes the eviction threshold of 100 MiB.
-            ("cpu=500m, memory=1Gi", Ok(([1500, 2972, 9000, 3072], None))),
+            // Allocatable memory always excludes the eviction threshold of 100 MiB.
+            ("", Ok(([2000, 3996, 9000, 4096], 4875))),
+            ("cpu=500m, memory=1Gi", Ok(([1500, 2972, 9000, 3072], 4875))),
             (
                 "ephemeral-storage=1k,pid=1000",
-                Ok(([2000, 4096, 8000, 4096], Some(4000))),
+                Ok(([2000, 3996, 8000, 4096], 4000)),
             ),
             ("cpu=500", Err(ReservationError::Exhausted(CPU))),
             ("memory=4Gi", Err(ReservationError::Exhausted(MEMORY))),
@@ -211,6 +215,20 @@ mod tests {
             ("pods=1", Err(ReservationError::Resource)),
         ] {
             assert_eq!(limits_with(flag), expected, "{flag}");
+        }
+    }
+
+    #[test]
+    fn memory_is_reserved_for_a_server_unless_the_configuration_decides() {
+        for (total, expected) in [(512, 128), (2048, 256), (10_000, 1000), (65_536, 2048)] {
+            let machine = Machine {
+                memory: total << 20,
+                ..Machine::default()
+            };
+            let reservation = SystemReserved::default().for_server(&machine).unwrap();
+            assert_eq!(reservation.1.value() >> 20, expected);
+            let own = SystemReserved::new(&["memory=0".parse().unwrap()]);
+            assert!(own.for_server(&machine).is_none());
         }
     }
 }

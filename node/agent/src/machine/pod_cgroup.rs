@@ -23,6 +23,7 @@ pub(crate) struct PodCgroup {
     pub kubelet_dir: PathBuf,
     pub reserved: SystemReserved,
     pub eviction: EvictionPolicy,
+    pub pod_max_pids: Option<i64>,
     pub machine: Arc<dyn MachineInfo>,
     /// The built-in container runtime, which writes the cgroup.
     pub shims: Arc<Shims>,
@@ -35,11 +36,10 @@ impl PodCgroup {
     pub async fn run(self) -> Infallible {
         // This sets `limited` even if the task panics.
         let _gate = OpenOnDrop(self.limited.clone());
-        // Lift any PID limit from an earlier configuration. This fails harmlessly on a machine without the pids controller.
-        _ = self.shims.limit_all_pods(&Resources {
-            pids: Some(0),
-            ..Resources::default()
-        });
+        // The pods that already run may have started under another limit.
+        if let Err(error) = self.shims.limit_pids_of_each_pod(self.pod_max_pids).await {
+            tracing::warn!(%error, "running pods keep their limit on processes");
+        }
         let mut applied = None;
         loop {
             // A warning is shown to the administrator until it is dropped. This one is dropped just
@@ -57,8 +57,12 @@ impl PodCgroup {
         let reserved = &self.reserved;
         let machine = self.machine.read(&self.kubelet_dir);
         let cpu_milli = reserved.allocatable(&machine, &self.eviction).cpu_milli;
-        let mut limits = qos::node(cpu_milli, reserved.memory_limit(&machine));
-        limits.pids = reserved.pid_limit(&machine);
+        let limits = qos::node(cpu_milli, reserved.memory_limit(&machine));
+        // A machine without the pids controller must still get the other limits.
+        _ = self.shims.limit_all_pods(&Resources {
+            pids: Some(reserved.pid_limit(&machine)),
+            ..Resources::default()
+        });
         if applied.as_ref() != Some(&limits)
             && let Err(error) = self.shims.limit_all_pods(&limits)
         {

@@ -61,6 +61,7 @@ mod fencing;
 mod inspect;
 mod node_stop;
 mod outcomes;
+mod pid_limit;
 mod probing;
 mod reported;
 mod resizing;
@@ -320,6 +321,7 @@ impl Actor {
         self.adopt_address();
         self.adopt_probes();
         self.monitor_storage();
+        self.monitor_pid_limit();
         self.check_fencing_annotation();
         loop {
             let began = std::time::Instant::now();

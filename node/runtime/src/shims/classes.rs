@@ -5,7 +5,7 @@
 
 use super::Shims;
 use crate::host::cgroup::qos_group;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, RuntimeError};
 use crate::spec::{Qos, Resources};
 
 impl Shims {
@@ -16,6 +16,20 @@ impl Shims {
             &qos_group(&self.config.cgroup_parent, Qos::Guaranteed),
             allocatable,
         )
+    }
+
+    /// Sets the limit on processes of every existing pod, or lifts it. One pod's failure does not
+    /// affect the others.
+    pub async fn limit_pids_of_each_pod(&self, most: Option<i64>) -> Result<(), RuntimeError> {
+        let limit = Resources {
+            pids: Some(most.unwrap_or(0)),
+            ..Resources::default()
+        };
+        let mut result = Ok(());
+        for pod in self.sandboxes().await? {
+            result = result.and(self.hierarchy.limit(&pod.cgroup, &limit));
+        }
+        result.map_err(RuntimeError::io("limit a pod's processes"))
     }
 
     /// Sets the CPU weight of the classes. Burstable gets the sum of its pods' requests, and BestEffort gets the minimum.

@@ -114,6 +114,9 @@ pub struct NodeSettings {
     /// The value of `--embedded-registry`, which `node` and `up` each declare themselves.
     #[arg(skip)]
     pub embedded_registry: bool,
+    /// Whether this process also runs a server. `caravel node` clears it.
+    #[arg(skip = true)]
+    pub has_server: bool,
     #[command(flatten)]
     pub images: crate::cli::daemon::image_flags::ImageFlags,
     /// Parent cgroup of all pods.
@@ -177,7 +180,8 @@ pub struct NodeSettings {
         value_name = "RESOURCE=QUANTITY"
     )]
     pub system_reserved: Vec<caravel_agent::Reservation>,
-    /// Resources reserved for Caravel's own processes. They are added to --system-reserved.
+    /// Resources reserved for Caravel's own processes. They are added to --system-reserved. Under `up`, if neither has memory, a
+    /// tenth of it is reserved.
     #[arg(
         long,
         env = "CARAVEL_KUBE_RESERVED",
@@ -194,9 +198,9 @@ pub struct NodeSettings {
     pub shutdown_grace_period: std::time::Duration,
     #[command(flatten)]
     pub fencing: crate::cli::daemon::fencing::FencingArgs,
-    /// Maximum number of processes and threads in one pod. -1: no limit.
-    #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]
-    pub pod_max_pids: i64,
+    /// Maximum number of processes and threads in one pod. -1: no limit. Default: a quarter of what the kernel allows.
+    #[arg(long, env = "CARAVEL_POD_MAX_PIDS", allow_negative_numbers = true)]
+    pub pod_max_pids: Option<i64>,
     /// Maximum number of pods on this node.
     #[arg(long, env = "CARAVEL_MAX_PODS", default_value_t = 110)]
     pub max_pods: u32,

@@ -83,6 +83,25 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
         page_faults: stat_value(&stat, names.faults),
         major_page_faults: stat_value(&stat, names.major_faults),
         pids: number("pids", "pids.current"),
+        refused_forks: 0,
+    }
+}
+
+/// As [`read`], for the cgroup of a pod.
+pub fn read_pod(hierarchy: &Hierarchy, group: &str) -> Stats {
+    let refusals = |directory: &Path| {
+        let events = std::fs::read_to_string(directory.join("pids.events"));
+        stat_value(&events.unwrap_or_default(), "max")
+    };
+    // Depending on the kernel, a refusal counts where the limit is or in the container that forked.
+    let refused_forks = hierarchy.directory("pids", group).map_or(0, |pod| {
+        let entries = std::fs::read_dir(&pod).into_iter().flatten().flatten();
+        let containers = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        refusals(&pod).max(containers.map(|entry| refusals(&entry.path())).sum())
+    });
+    Stats {
+        refused_forks,
+        ..read(hierarchy, group)
     }
 }
 
