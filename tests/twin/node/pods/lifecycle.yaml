@@ -87,7 +87,7 @@ probe-liveness:
   spec: *always
   c: {run: trap 'echo TERM; exit 0' TERM; sleep 900 & wait, livenessProbe: {exec: {command: ["false"]}, initialDelaySeconds: 12, periodSeconds: 2, timeoutSeconds: 20, failureThreshold: 1}}
   steps: [{wait: c=running/1}, {status: restarted}, {previous: k logs $POD -p}]
-probe-liveness-never: {c: {run: *idle, livenessProbe: {exec: {command: ["false"]}, initialDelaySeconds: 3, periodSeconds: 2, timeoutSeconds: 20, failureThreshold: 1}}}
+probe-liveness-never: {c: {run: trap 'exit 1' TERM; sleep 900 & wait, livenessProbe: {exec: {command: ["false"]}, initialDelaySeconds: 3, periodSeconds: 2, timeoutSeconds: 20, failureThreshold: 1}}}
 probe-startup: {c: {run: sleep 900, startupProbe: {tcpSocket: {port: 81}, periodSeconds: 2, failureThreshold: 3}}}
 probe-gate: {spec: {readinessGates: [{conditionType: example.com/gate}]}, c: {run: *idle}, steps: [{wait: \+ContainersReady}, {status: gated}]}
 
