@@ -42,10 +42,12 @@ pub enum ImportError {
 }
 
 impl ImageStore {
-    /// Imports every image of the archive at `path`. Any pod may use these images.
+    /// Imports every image of the archive at `path`. Any pod may use these images, and they are
+    /// pinned until they are removed.
     pub async fn import(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
-        let moves_existing_tags = true;
-        self.import_archive(path, moves_existing_tags).await
+        let (moves_existing_tags, is_pinned) = (true, true);
+        self.import_archive(path, moves_existing_tags, is_pinned)
+            .await
     }
 
     /// `moves_existing_tags` says whether a tag that already names another image is moved to the
@@ -54,6 +56,7 @@ impl ImageStore {
         &self,
         path: &Path,
         moves_existing_tags: bool,
+        is_pinned: bool,
     ) -> Result<Vec<Image>, ImportError> {
         let store_error = |source| ImportError::Store {
             path: path.to_owned(),
@@ -94,6 +97,7 @@ impl ImageStore {
                 is_shared: true,
                 // The tag was not resolved by another node.
                 is_peer_tag: false,
+                is_pinned,
             };
             images.push(
                 self.import_image(manifest, entry, &lease)
@@ -134,8 +138,10 @@ impl ImageStore {
             // `was_imported` means that the unchanged file is imported again, for example because
             // image sharing was turned on. Its tags may since have moved to newer images, and must
             // not be moved back.
+            // These images are pinned by their archive instead.
+            let is_pinned = false;
             let result = self
-                .import_archive(&archive.path, !archive.was_imported)
+                .import_archive(&archive.path, !archive.was_imported, is_pinned)
                 .await;
             if let Ok(images) = &result {
                 let root = self.inner.root().to_owned();
@@ -147,11 +153,17 @@ impl ImageStore {
         results
     }
 
-    /// Returns the IDs of the images that [`Self::import_directory`] imported and whose archives
-    /// still exist. They must not be garbage collected, because an unchanged archive is not
-    /// imported again, and there may be no registry that has them.
+    /// Returns the IDs of the images that [`Self::import`] imported, and of those from
+    /// [`Self::import_directory`] whose archives still exist. They must not be garbage collected,
+    /// because there may be no registry that has them.
     pub fn pinned(&self) -> std::collections::BTreeSet<String> {
-        directory::pinned(self.inner.root())
+        let mut ids = directory::pinned(self.inner.root());
+        // Without a readable index, no image can be listed or removed either.
+        let index = self.inner.index().unwrap_or_default();
+        let manifests = index.pinned().filter_map(|name| index.references.get(name));
+        let images = manifests.filter_map(|manifest| self.inner.image(manifest).ok());
+        ids.extend(images.map(|image| image.id));
+        ids
     }
 }
 

@@ -306,6 +306,7 @@ impl Pull<'_> {
                     moves_existing_tags: true,
                     is_shared: self.repository.is_anonymous(),
                     is_peer_tag: false,
+                    is_pinned: false,
                 },
                 self.lease,
             )

@@ -198,7 +198,27 @@ async fn images_are_exempt_from_garbage_collection_while_their_archive_exists() 
         BTreeSet::from([id]),
         "the image stays pinned although its import was skipped"
     );
+    let unmounted = directory.with_extension("away");
+    std::fs::rename(&directory, &unmounted).unwrap();
+    assert_eq!(fixture.store.pinned().len(), 1);
+    std::fs::rename(&unmounted, &directory).unwrap();
     std::fs::remove_file(directory.join("a.tar")).unwrap();
+    assert_eq!(fixture.store.pinned(), BTreeSet::new());
+}
+
+#[tokio::test]
+async fn an_imported_image_is_pinned_until_it_is_replaced_or_removed() {
+    let fixture = fixture();
+    let path = fixture.dir.path().join("a.tar");
+    let mut name = String::new();
+    for layer in [tar_of(&[("one", b"1")]), tar_of(&[("two", b"2")])] {
+        std::fs::write(&path, docker_archive(&layer, &sha(&layer))).unwrap();
+        let image = fixture.store.import(&path).await.unwrap().remove(0);
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(fixture.store.pinned(), BTreeSet::from([image.id]));
+        name.clone_from(&image.references[0]);
+    }
+    assert!(fixture.store.remove(&name).unwrap());
     assert_eq!(fixture.store.pinned(), BTreeSet::new());
 }
 

@@ -70,6 +70,8 @@ pub(crate) struct IndexEntry {
     pub is_shared: bool,
     /// Whether the tag's digest came from another node, and was not confirmed by the registry.
     pub is_peer_tag: bool,
+    /// Whether garbage collection must keep the image.
+    pub is_pinned: bool,
 }
 
 impl ImageStore {
@@ -172,6 +174,9 @@ impl ImageStore {
                         .retain(|name| !index.references.contains_key(name));
                 }
                 index.add(&manifest_digest, &entry.references, &entry.proofs);
+                if entry.is_pinned {
+                    index.pin(&manifest_digest, &entry.references);
+                }
                 if entry.is_peer_tag {
                     // A reference with `@` is a digest, and not a tag.
                     let tags = entry.references.iter().filter(|name| !name.contains('@'));

@@ -7,7 +7,8 @@
 //! - For a CRI client, `remove` deletes the names of one image. It then wakes the background task
 //!   `free_layers_after_removals` for the second step.
 //!
-//! An image is *pinned*, and never removed, while its archive is in the node's image directory.
+//! An image is *pinned*, and never removed, if `caravel image import` added it, or while its archive
+//! is in the node's image directory.
 
 use caravel_pod::status::is_terminal;
 use std::collections::BTreeSet;
@@ -64,7 +65,9 @@ pub(crate) struct CollectorState {
 pub(crate) enum CollectionError {
     #[error("the image is in use by a container or a pod of this node")]
     InUse,
-    #[error("the image is pinned: first delete its archive from the node's image directory")]
+    #[error(
+        "the image is pinned: use `caravel image remove`, or first delete its archive from the node's image directory"
+    )]
     Pinned,
     #[error("the node does not know its pods yet, and so not which images they use")]
     PodsUnknown,

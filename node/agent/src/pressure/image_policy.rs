@@ -1,7 +1,7 @@
 //! Selects the images to delete when the image file system fills up. This module does no I/O.
 //!
-//! It never selects an image that is in use, or one that is *pinned* because its archive is in the
-//! node's image directory. Follows pkg/kubelet/images/image_gc_manager.go.
+//! It never selects an image that is in use, or one that is *pinned* because it was imported.
+//! Follows pkg/kubelet/images/image_gc_manager.go.
 
 use std::collections::{BTreeMap, BTreeSet};
 

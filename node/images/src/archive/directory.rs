@@ -93,18 +93,21 @@ pub(super) fn record(root: &Path, archive: Archive, images: Vec<String>) {
     imports.insert(archive.path, Imported { mark, images });
     let path = root.join(IMPORTED_FILE);
     if let Ok(bytes) = serde_json::to_vec_pretty(&imports)
-        && let Err(error) = std::fs::write(&path, bytes)
+        && let Err(error) = caravel_host::files::replace(&path, bytes, 0o644)
     {
         tracing::warn!(path = %path.display(), %error, "imported archives not remembered: they are imported again at the next start");
     }
 }
 
-/// Returns the IDs of the imported images whose archives still exist. These images must not be
-/// garbage collected.
+/// Returns the IDs of the imported images whose archives were not deleted. These images must not be
+/// garbage collected. A directory that is missing or unreadable may only be unmounted.
 pub(super) fn pinned(root: &Path) -> BTreeSet<String> {
+    let is_deleted = |path: &Path| {
+        path.parent().is_some_and(Path::is_dir) && path.try_exists().is_ok_and(|exists| !exists)
+    };
     let present = load_imported(root)
         .into_iter()
-        .filter(|(path, _)| path.exists());
+        .filter(|(path, _)| !is_deleted(path));
     present.flat_map(|(_, imported)| imported.images).collect()
 }
 

@@ -95,6 +95,7 @@ pub(super) async fn pull(
         is_shared: true,
         // A tag that a peer resolved is not offered to other nodes.
         is_peer_tag: resolved_by.is_some(),
+        is_pinned: false,
     };
     let image = store.commit(manifest, entry, lease).await?;
     store.store_index_for_peers(index).await;

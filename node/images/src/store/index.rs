@@ -31,6 +31,10 @@ pub(crate) struct Index {
     /// tags are not offered to further nodes, so that a wrong digest does not spread.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub peer_tags: BTreeSet<String>,
+    /// The manifests that `caravel image import` added, by reference. They may be in no registry, so
+    /// garbage collection keeps each until its reference is removed or names another image.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pinned: BTreeMap<String, String>,
 }
 
 impl Index {
@@ -58,6 +62,22 @@ impl Index {
             self.references
                 .insert(reference.clone(), manifest.to_owned());
         }
+    }
+
+    /// Pins the image under its tags. An image without a tag is pinned under its digests. A new build
+    /// under the same tag therefore releases the old one.
+    pub fn pin(&mut self, manifest: &str, references: &[String]) {
+        let has_tag = references.iter().any(|name| !name.contains('@'));
+        let names = references
+            .iter()
+            .filter(|name| !has_tag || !name.contains('@'));
+        (self.pinned).extend(names.map(|name| (name.clone(), manifest.to_owned())));
+    }
+
+    /// The pinned references.
+    pub fn pinned(&self) -> impl Iterator<Item = &String> {
+        let is_current = |name: &&String| self.references.get(*name) == self.pinned.get(*name);
+        self.pinned.keys().filter(is_current)
     }
 
     /// Marks the image as shared in the repository of each of `references`, except in repositories
@@ -105,6 +125,7 @@ impl Index {
             self.private.retain(|key, _| !key.ends_with(&manifest));
         }
         self.drop_unreferenced_shared();
+        (self.pinned).retain(|name, _| self.references.contains_key(name));
         true
     }
 
