@@ -107,7 +107,7 @@ impl Platform {
 }
 
 async fn open_images(config: &NodeConfig) -> anyhow::Result<ImageStore> {
-    let registries = Registries::load(&config.registries)?;
+    let registries = Registries::load_or_last_valid(&config.registries, &config.data_dir)?;
     let data_dir = config.data_dir.clone();
     let settings = config.image_settings.clone();
     let is_sharing = config.embedded_registry;

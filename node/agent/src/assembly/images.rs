@@ -23,6 +23,7 @@ impl Assembly {
             node_events: self.shared.events.clone(),
             images: self.platform.image_store.clone()?,
             registries_path: self.config.registries.clone(),
+            data_dir: self.config.data_dir.clone(),
             archive_directories: directories,
             imported: self.gates.images_imported.clone(),
         };

@@ -28,6 +28,7 @@ pub(crate) struct ImageFiles {
     pub images: ImageStore,
     /// The path of `registries.yaml`.
     pub registries_path: PathBuf,
+    pub data_dir: PathBuf,
     pub archive_directories: Vec<PathBuf>,
     /// Becomes true once the archives that were present at start-up are imported. Only pods whose
     /// image is missing wait for that.
@@ -50,6 +51,7 @@ async fn watch_files(inputs: ImageFiles) -> Infallible {
         node_events,
         images,
         registries_path,
+        data_dir,
         archive_directories,
         imported,
     } = inputs;
@@ -80,16 +82,14 @@ async fn watch_files(inputs: ImageFiles) -> Infallible {
             }
             loaded_version = current_version;
             drop(registries_warning.take());
-            match Registries::load(&registries_path) {
+            match Registries::load_and_keep(&registries_path, &data_dir) {
                 Ok(registries) => {
                     registries_warning = missing_file_warning(&registries_path, &registries);
                     should_retry_load = registries_warning.is_some();
                     images.set_registries(registries);
                 }
                 Err(error) => {
-                    let message = format!(
-                        "{error}. The previous registries stay in use, but the node will not start with this file."
-                    );
+                    let message = format!("{error}. The last valid registries stay in use.");
                     tracing::error!("{message}");
                     let remedy = format!("correct {}", registries_path.display());
                     registries_warning = Some(Warning::problem(&message, remedy));

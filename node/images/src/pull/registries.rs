@@ -13,6 +13,8 @@ use crate::pull::config_file::{self, ConfigError};
 use crate::pull::credentials::Login;
 use file::{Address, File, RegistryConfig};
 
+/// The copy of the last valid file, below the data directory. It is empty if there was no file.
+const LAST_VALID: &str = "image-store/last-registries.yaml";
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
 #[derive(Clone, Debug, Default)]
@@ -51,6 +53,44 @@ impl Registries {
             }
             loaded => loaded.map(Self),
         }
+    }
+
+    /// As [`Self::load`], and keeps a copy of the valid file in the node's data directory.
+    pub fn load_and_keep(path: &Path, data_dir: &Path) -> Result<Self, ConfigError> {
+        let copy = data_dir.join(LAST_VALID);
+        // The text is validated and copied from one read, because the file may be changing.
+        let text = match caravel_yaml::read_file(path) {
+            Ok(text) => text,
+            Err(source) if source.kind() == std::io::ErrorKind::NotFound => String::new(),
+            Err(source) => {
+                return Err(ConfigError::Read {
+                    path: path.to_owned(),
+                    source,
+                });
+            }
+        };
+        let file = match text.as_str() {
+            "" => File::default(),
+            text => config_file::parse(text).map_err(|problems| ConfigError::Invalid {
+                path: path.to_owned(),
+                problems,
+            })?,
+        };
+        if std::fs::read_to_string(&copy).ok().as_ref() != Some(&text)
+            && let Err(error) = caravel_host::files::replace(&copy, text, 0o600)
+        {
+            tracing::warn!(path = %copy.display(), %error, "no copy of the registries kept");
+        }
+        Ok(Self(file))
+    }
+
+    /// As [`Self::load`], but an invalid or unreadable file yields the last valid one, if
+    /// [`Self::load_and_keep`] has kept one.
+    pub fn load_or_last_valid(path: &Path, data_dir: &Path) -> Result<Self, ConfigError> {
+        Self::load(path).or_else(|error| {
+            let copy = config_file::load(&data_dir.join(LAST_VALID));
+            copy.map(Self).map_err(|_| error)
+        })
     }
 
     /// Lists the configured certificate and key files that do not exist.

@@ -107,7 +107,7 @@ fn validate(settings: &NodeSettings) -> anyhow::Result<()> {
     settings.cni.check()?;
     let eviction = settings.eviction.clone().into_policy()?;
     preflight::check_reservation(&reserved(settings), &eviction, KUBELET_DIR.as_ref())?;
-    caravel_images::Registries::load(&settings.registries)?;
+    caravel_images::Registries::load_or_last_valid(&settings.registries, &settings.node_data_dir)?;
     // This fails if a state file in the data directory is unreadable or damaged.
     Ok(preflight::check_records(&settings.node_data_dir)?)
 }

@@ -137,3 +137,29 @@ configs:
         assert!(!problem.contains("secret"), "{problem}");
     }
 }
+
+#[test]
+fn an_invalid_file_yields_the_last_valid_one() {
+    let data = tempfile::tempdir().unwrap();
+    let path = data.path().join("registries.yaml");
+    std::fs::create_dir(data.path().join("image-store")).unwrap();
+    let first_host = || {
+        let found = Registries::load_or_last_valid(&path, data.path()).ok()?;
+        Some(found.endpoints("a.io", false).remove(0).host)
+    };
+    let break_file = || {
+        std::fs::write(&path, "mirrors: {a.io: {endpont: []}}").unwrap();
+        assert!(Registries::load_and_keep(&path, data.path()).is_err());
+    };
+    break_file();
+    assert_eq!(first_host(), None);
+    std::fs::write(&path, "mirrors: {a.io: {endpoint: ['https://m.io']}}").unwrap();
+    Registries::load_and_keep(&path, data.path()).unwrap();
+    break_file();
+    assert_eq!(first_host().unwrap(), "m.io");
+    // The settings of a deleted file do not come back.
+    std::fs::remove_file(&path).unwrap();
+    Registries::load_and_keep(&path, data.path()).unwrap();
+    break_file();
+    assert_eq!(first_host().unwrap(), "a.io");
+}
