@@ -16,7 +16,7 @@ manifest() { # NAME WORD
 }
 container() { k get pod "$1-node-1" -o jsonpath='{.status.containerStatuses[?(@.ready==true)].containerID}' | grep .; }
 restart() { lab kill node-1 && lab start node-1; }
-# By a rename: the node could read the file while it is empty.
+# By a rename: the node would report a file that it reads while it is empty.
 save() { cat > "$etc/static-pods/.new" && mv "$etc/static-pods/.new" "$etc/static-pods/filed.yaml"; }
 mirror() { k get pod filed-node-1 -o jsonpath='{.metadata.uid}'; }
 
@@ -40,6 +40,9 @@ ok "a file and a URL are run, and a changed manifest is a new pod"
 before="$(container filed) $(container served)"
 echo 'kind: [' | save
 watch_shows 30 'filed.yaml: ' kubectl get events --field-selector reason=InvalidStaticPod
+save < /dev/null
+restart
+eventually 30 shows 'filed.yaml cannot be read, so its pods stay as they are: it is empty' api /api/v1/nodes/node-1/proxy/debug/warnings
 manifest filed second | save
 deleted=$(mirror)
 k delete pod filed-node-1 --wait=false
@@ -49,12 +52,12 @@ eventually 60 is_replaced
 eventually 60 k exec filed-node-1 -- true
 eventually 60 container filed
 is "$(container filed) $(container served)" "$before"
-ok "a broken manifest, a deleted mirror and a restart of the node leave the containers alone"
+ok "a broken or empty manifest, a deleted mirror and a restart of the node leave the containers alone"
 end_of_main_path
 
 lab kill node-1
 rm "$etc/static-pods/filed.yaml"
-: > "$work/pod.yaml"
+echo '{kind: PodList, items: []}' > "$work/pod.yaml"
 lab start node-1
 none() { gives '' k get pods -o name && gives '' lab exec node-1 -- ls /run/caravel/containers; }
 eventually 90 none

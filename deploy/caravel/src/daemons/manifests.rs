@@ -19,7 +19,12 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
         )
     };
     let mut pods = Vec::new();
-    for json in caravel_yaml::documents_to_json(bytes, &is_string)? {
+    let documents = caravel_yaml::documents_to_json(bytes, &is_string)?;
+    // A manifest is also empty while it is being written, or after its generator has failed.
+    if documents.is_empty() {
+        bail!("it is empty: to remove its pods, delete it or use a PodList without items");
+    }
+    for json in documents {
         let mut value: Value = serde_json::from_slice(&json)?;
         match value["kind"].as_str() {
             Some("Pod") => pods.push(decode_pod(value)?),
@@ -75,8 +80,7 @@ mod tests {
             (list.to_owned(), 1),
             (POD.replace("spec:", "spec:\n  hostUsers: false"), 1),
             (POD.replace("nginx", "nginx, tty: no, args: [no, 0123]"), 1),
-            ("# none\n".to_owned(), 0),
-            (String::new(), 0),
+            ("{kind: PodList, items: []}".to_owned(), 0),
         ] {
             assert_eq!(decode(text.as_bytes()).unwrap().len(), count, "{text}");
         }
@@ -91,6 +95,8 @@ mod tests {
             ("image:", "imgae:", "unknown field"),
             ("name: c", "name: C", "spec.containers[0].name"),
             ("[", "[[", "line"),
+            (POD, "", "it is empty"),
+            (POD, "# none\n---\n", "it is empty"),
         ] {
             let why = decode(POD.replace(from, to).as_bytes()).unwrap_err();
             assert!(why.to_string().contains(expected), "{to}: {why}");

@@ -51,7 +51,7 @@ const ALLOWED_KEYS: [(&str, &str); 4] = [
 pub(crate) struct DesiredPods {
     /// The pods, by UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
-    /// Whether the directory has been listed since the daemon started.
+    /// Whether the directory and each of its files have been read since the daemon started.
     pub is_directory_read: bool,
     /// Whether the URL has responded since the daemon started.
     pub is_url_read: bool,
@@ -66,6 +66,14 @@ impl DesiredPods {
             self.is_directory_read
         };
         is_read && !self.pods.contains_key(uid)
+    }
+
+    /// Whether the static pod with this UID must give way to another one of its name. That is known
+    /// even if some source has not been read.
+    pub fn is_replaced(&self, uid: &str, namespace: &str, name: &str) -> bool {
+        let mut all = self.pods.values().map(|pod| &pod.metadata);
+        !self.pods.contains_key(uid)
+            && all.any(|other| other.namespace() == namespace && other.name() == name)
     }
 }
 

@@ -11,6 +11,7 @@ use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::BoundPods;
+use crate::container::label;
 use crate::pod::actor::PodUpdate;
 use crate::sources::static_pods::{DesiredPods, mirror};
 
@@ -65,8 +66,18 @@ impl BoundPods {
             }
         }
         // An orphan is a pod that is known only from containers or files on this node. `is_removed`
-        // is false until the manifests have been read, so no orphan is stopped before that.
-        self.terminate_orphans(|uid| is_static(uid) && wanted.is_removed(uid));
+        // is false until the manifests have been read. Before that, an orphan is stopped only if
+        // another pod of its name replaces it.
+        let mut replaced = Vec::new();
+        for (uid, sandbox) in &self.sandboxes {
+            let value = |name: &str| sandbox.spec.labels.get(name).map_or("", String::as_str);
+            if wanted.is_replaced(uid, value(label::NAMESPACE), value(label::POD)) {
+                replaced.push(uid.clone());
+            }
+        }
+        self.terminate_orphans(|uid| {
+            is_static(uid) && (wanted.is_removed(uid) || replaced.iter().any(|old| old == uid))
+        });
         wanted
     }
 

@@ -71,7 +71,10 @@ impl MirrorPods {
     ) -> bool {
         for mirror in mirrors.values() {
             let is_terminating = mirror.metadata.deletion_timestamp.is_some();
-            if is_terminating || static_uid(mirror).is_some_and(|uid| desired.is_removed(uid)) {
+            let (namespace, name) = (mirror.metadata.namespace(), mirror.metadata.name());
+            let is_gone =
+                |uid| desired.is_removed(uid) || desired.is_replaced(uid, namespace, name);
+            if is_terminating || static_uid(mirror).is_some_and(is_gone) {
                 status_writer::delete(&self.api, mirror).await;
             }
         }

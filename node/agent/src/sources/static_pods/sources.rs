@@ -110,6 +110,13 @@ impl ManifestReader {
                     sources.retain(|name, _| name == URL || files.contains_key(name));
                     files
                 }
+                // The directory could not be created, and no manifest was ever seen in it.
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound
+                        && sources.keys().all(|name| name == URL) =>
+                {
+                    BTreeMap::new()
+                }
                 // Keep the known files, and report the directory as a source that has failed.
                 Err(error) => {
                     let name = directory.display().to_string();
@@ -180,7 +187,8 @@ impl ManifestReader {
 /// first wins.
 ///
 /// The result also says whether the directory and the URL have been read yet. Until then, a pod
-/// that is missing from the result must not be treated as removed.
+/// that is missing from the result must not be treated as removed. A file that has been invalid
+/// since the daemon started counts as not read, because any running pod may have come from it.
 fn merge(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources
@@ -195,22 +203,21 @@ fn merge(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> Desired
     }
     DesiredPods {
         pods: by_uid,
-        is_directory_read,
+        is_directory_read: is_directory_read
+            && (sources.iter()).all(|(name, source)| name == URL || source.pods.is_some()),
         is_url_read: sources.get(URL).is_none_or(|url| url.pods.is_some()),
     }
 }
 
 /// Reads the manifest files, by path. Hidden files and editors' backups are skipped.
 fn read_files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
-    let entries = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        entries => entries?,
-    };
     let mut found = BTreeMap::new();
-    for entry in entries {
+    for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.starts_with('.') || name.ends_with('~') || !path.is_file() {
+        // A file that cannot be examined, such as a dangling link, fails below and keeps its pods.
+        let is_other_kind = path.metadata().is_ok_and(|metadata| !metadata.is_file());
+        if name.starts_with('.') || name.ends_with('~') || is_other_kind {
             continue;
         }
         if found.len() == MAX_FILES {
@@ -245,5 +252,31 @@ fn check_size(bytes: Vec<u8>) -> Content {
     match bytes.len() {
         0..=MAX_BYTES => Ok(bytes),
         _ => Err(ManifestError::TooLong),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_directory_or_a_dangling_link_is_an_error_and_not_a_deletion() {
+        let top = tempfile::tempdir().unwrap();
+        assert!(read_files(&top.path().join("absent")).is_err());
+        std::os::unix::fs::symlink("absent", top.path().join("web.yaml")).unwrap();
+        let files = read_files(top.path()).unwrap();
+        assert!(matches!(Vec::from_iter(files.values())[..], [Err(_)]));
+    }
+
+    #[test]
+    fn no_pod_counts_as_removed_while_a_file_has_never_been_valid() {
+        for (pods, expected) in [(None, false), (Some(Vec::new()), true)] {
+            let source = Source {
+                pods,
+                ..Source::default()
+            };
+            let desired = merge(&[("web.yaml".to_owned(), source)].into(), true);
+            assert_eq!(desired.is_removed("f1"), expected);
+        }
     }
 }
