@@ -3,6 +3,7 @@
 //! `k8s.io/kubelet/pkg/cri/streaming/portforward`.
 
 mod channels;
+mod delivery;
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -14,6 +15,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use crate::command::IDLE_TIMEOUT;
@@ -26,8 +28,6 @@ const MAX_UNPAIRED: usize = 128;
 /// The most connections to the pod in one session. The limit on SPDY streams does not bound them,
 /// because a connection stays open after the client has finished its streams.
 pub(crate) const MAX_FORWARDS: usize = 1024;
-/// How long the connections of a session that has ended may still deliver the client's data.
-const DRAIN_TIME: Duration = Duration::from_secs(10);
 
 pub type Dialled = Pin<Box<dyn Future<Output = std::io::Result<TcpStream>> + Send>>;
 
@@ -73,6 +73,8 @@ pub(crate) async fn serve(
     let (mut streams, mut disconnected, closer) = connection.split();
     let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut forwards: Vec<AbortHandle> = Vec::new();
+    // Dropping `session` tells the forwards that the session has ended.
+    let session = watch::Sender::new(());
     let result = loop {
         forwards.retain(|task| !task.is_finished());
         let stream = tokio::select! {
@@ -111,19 +113,12 @@ pub(crate) async fn serve(
                     error,
                     pod.to_owned(),
                     dial.clone(),
+                    session.subscribe(),
                 )));
             }
         }
     };
     drop(closer);
-    // A forward ends when the pod closes its connection, which the pod may never do.
-    forwards.retain(|task| !task.is_finished());
-    if !forwards.is_empty() {
-        spawn::task(async move {
-            tokio::time::sleep(DRAIN_TIME).await;
-            forwards.iter().for_each(AbortHandle::abort);
-        });
-    }
     result
 }
 
@@ -145,19 +140,31 @@ fn pair_key(stream: &Stream) -> String {
     }
 }
 
-async fn forward(data: Stream, error_stream: Stream, pod: String, dial: Arc<dyn Dial>) {
+async fn forward(
+    data: Stream,
+    error_stream: Stream,
+    pod: String,
+    dial: Arc<dyn Dial>,
+    session: watch::Receiver<()>,
+) {
     let port = data
         .headers
         .get("port")
         .and_then(|port| port.parse::<u16>().ok())
         .filter(|port| *port > 0);
     let connected = match port {
-        Some(port) => dial.dial(port).await.map_err(|error| error.to_string()),
+        Some(port) => tokio::select! {
+            dialled = dial.dial(port) => dialled.map_err(|error| error.to_string()),
+            () = after_end(&session, delivery::LINGER) => return,
+        },
         None => Err("no such port".to_owned()),
     };
     let port = port.unwrap_or(0);
     let result = match connected {
-        Ok(socket) => copy_both_ways(&data.writer, data.incoming, socket).await,
+        Ok(socket) => tokio::select! {
+            result = copy_both_ways(&data.writer, data.incoming, socket, &session) => result,
+            () = after_end(&session, delivery::TIMEOUT) => return,
+        },
         Err(message) => Err(message),
     };
     if let Err(message) = result {
@@ -170,21 +177,36 @@ async fn forward(data: Stream, error_stream: Stream, pod: String, dial: Arc<dyn 
     let _ = error_stream.writer.finish().await;
 }
 
+/// Returns `delay` after the session has ended.
+async fn after_end(session: &watch::Receiver<()>, delay: Duration) {
+    // Nothing is ever sent, so this returns when the sender is dropped.
+    let _ = session.clone().changed().await;
+    tokio::time::sleep(delay).await;
+}
+
 async fn copy_both_ways(
     to_client: &crate::spdy::StreamWriter,
     mut from_client: tokio::sync::mpsc::Receiver<Bytes>,
     socket: TcpStream,
+    session: &watch::Receiver<()>,
 ) -> Result<(), String> {
     let (mut read, mut write) = socket.into_split();
+    let mut failure = None;
+    let write_error = &mut failure;
     let to_pod = async move {
-        while let Some(bytes) = from_client.recv().await {
-            write
-                .write_all(&bytes)
-                .await
-                .map_err(|error| error.to_string())?;
+        let mut result = Ok(());
+        while result.is_ok()
+            && let Some(bytes) = from_client.recv().await
+        {
+            result = write.write_all(&bytes).await;
         }
+        // A stream that is not read would block the whole session.
+        drop(from_client);
+        // The pod may still respond, even if writing failed.
         let _ = write.shutdown().await;
-        Ok::<(), String>(())
+        *write_error = result.err().map(|error| error.to_string());
+        after_end(session, Duration::ZERO).await;
+        delivery::finish(write.as_ref()).await;
     };
     let from_pod = async {
         let mut buffer = vec![0u8; 16 * 1024];
@@ -194,20 +216,18 @@ async fn copy_both_ways(
                 Ok(length) => {
                     let bytes = Bytes::copy_from_slice(&buffer[..length]);
                     if to_client.send(bytes).await.is_err() {
-                        return Ok(());
+                        tokio::time::sleep(delivery::DISCARD_PAUSE).await;
                     }
                 }
                 Err(error) => return Err(error.to_string()),
             }
         }
     };
-    tokio::pin!(to_pod);
-    tokio::pin!(from_pod);
-    // Finish when the pod closes its side. Do not finish when only the client closes its side,
-    // because the client may still be waiting for the response.
+    // Finish when the pod closes its side, or once the session has ended and the pod has all the
+    // data. A client that has only closed its own side may still be waiting for the response.
     tokio::select! {
-        result = &mut from_pod => result,
-        // Keep reading even if writing failed, because the pod may already have responded.
-        result = &mut to_pod => from_pod.await.and(result),
+        result = from_pod => result?,
+        () = to_pod => {}
     }
+    failure.map_or(Ok(()), Err)
 }

@@ -360,6 +360,46 @@ async fn half_closed_forwards_are_limited_and_end_with_their_session() {
 }
 
 #[tokio::test]
+async fn a_slow_pod_gets_the_data_of_a_session_that_has_ended() {
+    const PIECES: usize = 60;
+    static PIECE: [u8; 16 << 10] = [0; _];
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let dial: Arc<dyn crate::Dial> = Arc::new(move |_: u16| -> crate::Dialled {
+        Box::pin(tokio::net::TcpStream::connect(address))
+    });
+    let (client_io, server_io) = tokio::io::duplex(64 * 1024);
+    let serving = tokio::spawn(crate::port_forward::serve(
+        Connection::serve(server_io),
+        "p_ns",
+        dial,
+    ));
+    let mut client = Client::new(client_io);
+    for (id, kind) in [(1, "error"), (3, "data")] {
+        client
+            .open(
+                id,
+                &[("streamtype", kind), ("port", "80"), ("requestid", "0")],
+            )
+            .await;
+    }
+    let (mut socket, _) = listener.accept().await.unwrap();
+    for _ in 0..PIECES {
+        let (id, fin, bytes) = (3, false, Bytes::from_static(&PIECE));
+        client.send(Frame::Data { id, fin, bytes }).await;
+    }
+    drop(client);
+    serving.await.unwrap().unwrap();
+    // The pod greets a minute later, and only then reads.
+    tokio::time::pause();
+    tokio::time::sleep(MINUTE).await;
+    tokio::time::resume();
+    socket.write_all(b"ready").await.unwrap();
+    let received = socket.read_to_end(&mut Vec::new()).await;
+    assert_eq!(received.unwrap(), PIECES * PIECE.len());
+}
+
+#[tokio::test]
 async fn forwarding_over_spdy() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -9,7 +9,7 @@ use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Mutex;
 
-use super::Dial;
+use super::{Dial, delivery};
 use crate::command::IDLE_TIMEOUT;
 use crate::websocket::{accept, close, decode, encode};
 use crate::{StreamError, half_close};
@@ -53,9 +53,11 @@ where
                 readers.push(async move {
                     let mut buffer = vec![0; 16 * 1024];
                     while let Ok(length @ 1..) = read.read(&mut buffer).await {
-                        send(encode(data_channel, &buffer[..length], base64)).await?;
+                        let message = encode(data_channel, &buffer[..length], base64);
+                        if send(message).await.is_err() {
+                            tokio::time::sleep(delivery::DISCARD_PAUSE).await;
+                        }
                     }
-                    Ok::<(), StreamError>(())
                 });
             }
             Err(why) => {
@@ -64,7 +66,7 @@ where
             }
         }
     }
-    // `to_pod` completes only when the client disconnects.
+    // `to_pod` completes only when the client has disconnected, and the pod has its data.
     let to_pod = async {
         while let Some(Ok(message)) = client.next().await {
             if let Some((channel, bytes)) = decode(message, base64)
@@ -73,6 +75,12 @@ where
                 let _ = writer.write_all(&bytes).await;
             }
         }
+        let mut deliveries = Vec::new();
+        for writer in writers.values_mut() {
+            let _ = writer.shutdown().await;
+            deliveries.push(delivery::finish((*writer).as_ref()));
+        }
+        let _ = tokio::time::timeout(delivery::TIMEOUT, join_all(deliveries)).await;
     };
     tokio::pin!(to_pod);
     let has_disconnected = tokio::select! {
