@@ -128,6 +128,21 @@ impl Archive {
         }
     }
 
+    /// Deletes the kept logs of every pod that had this name. Returns how many such pods the node
+    /// had logs of, and whether one of them is still on the node, where its current logs stay.
+    pub fn delete_pod(&self, namespace: &str, name: &str) -> (usize, bool) {
+        let is_named = |record: &PodRecord| record.namespace == namespace && record.name == name;
+        let mut index = self.index.lock();
+        let (mut count, mut is_present) = (0, false);
+        for pod in index.pods.values().filter(|pod| is_named(&pod.record)) {
+            // The node may not have moved the logs of a pod that was deleted while it was off.
+            is_present |= pod.is_live || index.live_directory(&pod.record).exists();
+            count += usize::from(!pod.files.is_empty());
+        }
+        index.delete_where(&|pod, _| is_named(&pod.record));
+        (count, is_present)
+    }
+
     /// Enforces the limits on size and age. Also deletes the record of each pod that has left the
     /// node and has no kept logs.
     pub fn sweep(&self, now: Timestamp) {

@@ -100,6 +100,9 @@ pub(crate) async fn handle(
         [caravel_log_search::wire::PATH, _] if method == Method::POST => {
             state.log_search.serve(request).await
         }
+        ["keptLogs", namespace, pod] if method == Method::DELETE => {
+            state.log_search.delete(namespace, pod)
+        }
         // The longer form of these three paths has the pod's UID, which is ignored.
         ["exec", namespace, pod, container] | ["exec", namespace, pod, _, container] => {
             commands::exec(state, (namespace, pod, container), &query, request).await

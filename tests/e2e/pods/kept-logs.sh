@@ -99,6 +99,13 @@ NS=flood shows 'cannot get resource "pods/log"' logs --kubeconfig "$dir/reader"
 audited() { grep 'serviceaccount:shop:reader' "$dir/audit.log" | grep text=started; }
 eventually 30 shows '"subresource":"log"' audited
 ok "a search needs the right to pods/log, for a namespace without resourceNames, and is audited"
+
+shows 'cannot delete resource "nodes/proxy"' logs late --delete --node node-2 --kubeconfig "$dir/reader"
+shows 'the pod is still there' logs late --delete
+k delete pod late > /dev/null
+eventually 60 logs late --delete
+is_empty late
+ok "an administrator deletes one pod's kept logs"
 end_of_main_path
 
 NS=flood

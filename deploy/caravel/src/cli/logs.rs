@@ -51,6 +51,9 @@ pub struct LogsArgs {
     /// How many of the newest matching lines to print, at most 10000.
     #[arg(long, value_name = "LINES", default_value_t = DEFAULT_LINES as u64, value_parser = clap::value_parser!(u64).range(..=MAX_LINES as u64))]
     pub tail: u64,
+    /// Delete the logs that nodes keep of the pod TARGET, instead of searching. It needs `delete` on `nodes/proxy`.
+    #[arg(long, requires = "target", conflicts_with_all = ["all_namespaces", "follow", "selector", "container", "since", "until", "grep", "regex"])]
+    pub delete: bool,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     pub output: Format,

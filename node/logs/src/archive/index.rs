@@ -28,7 +28,7 @@ pub(super) struct Pod {
     /// Whether the record on disk is up to date.
     is_saved: bool,
     /// The pod's kept files, each with the time at which it was kept.
-    files: BTreeMap<LogName, Timestamp>,
+    pub files: BTreeMap<LogName, Timestamp>,
 }
 
 pub(super) struct Index {

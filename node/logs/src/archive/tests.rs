@@ -204,3 +204,21 @@ fn the_first_format_of_kept_logs_still_opens() {
     assert_eq!(found, ["listening", "out of memory", "listening again"]);
     assert_eq!(node.kept_pods(), 1);
 }
+
+#[test]
+fn the_logs_of_one_pod_can_be_deleted() {
+    let node = Node::new(MIB);
+    let [leaky, other] = ["leaky", "other"].map(|name| {
+        let pod = node.start_pod("shop", name);
+        node.write(&pod, "main/0.log", &[(1, name)]);
+        pod
+    });
+    assert_eq!(node.archive.delete_pod("shop", "leaky"), (0, true));
+    node.delete_pod(&leaky, 2);
+    node.delete_pod(&other, 2);
+    assert_eq!(node.archive.delete_pod("elsewhere", "leaky"), (0, false));
+    assert_eq!(node.archive.delete_pod("shop", "leaky"), (1, false));
+    let node = Node::open(node.top, MIB);
+    assert_eq!(node.search(&namespace("shop", "1", 1), ""), ["other"]);
+    assert_eq!(node.kept_pods(), 1);
+}

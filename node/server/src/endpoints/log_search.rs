@@ -1,5 +1,5 @@
 //! `/searchLogs/NAMESPACE`: searches the logs of a namespace's running and deleted pods (ADR 68).
-//! The kubelet has no such endpoint.
+//! `DELETE /keptLogs/NAMESPACE/POD` deletes a pod's kept logs. The kubelet has no such endpoints.
 //!
 //! All searches share one thread. The namespaces that are searching take turns, and each *turn*
 //! lasts for one time slice. A search whose connection closes gets no further slice.
@@ -17,7 +17,7 @@ use http_body_util::{BodyExt as _, Limited};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::message::{Body, RequestBody, respond, text};
+use crate::message::{Body, RequestBody, json, respond, text};
 
 const MAX_REQUEST: usize = 256 << 10;
 const MAX_SEARCHES: usize = 16;
@@ -77,6 +77,12 @@ impl LogSearch {
                 Err(error) => text(StatusCode::BAD_REQUEST, &error.to_string()),
             },
         }
+    }
+
+    pub fn delete(&self, namespace: &str, pod: &str) -> Response<Body> {
+        let (deleted, present) =
+            caravel_host::blocking(|| self.logs.archive.delete_pod(namespace, pod));
+        json(&serde_json::json!({"deleted": deleted, "present": present}))
     }
 
     async fn search(

@@ -1,6 +1,7 @@
 //! `caravel logs`: searches the logs of running and deleted pods through the API server. Control
 //! characters in the logs are escaped (by `plain`), so that they cannot affect the terminal.
 
+mod delete;
 mod follow;
 mod positions;
 mod search;
@@ -24,6 +25,9 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
     let namespace = args.namespace.as_ref().or(kubeconfig.namespace.as_ref());
     let namespace = namespace.map_or("default", String::as_str);
     let client = caravel_client::connect(&kubeconfig.config()).await?;
+    if args.delete {
+        return Box::pin(delete::run(client, namespace, &args)).await;
+    }
     let search = Search {
         client,
         namespace,
