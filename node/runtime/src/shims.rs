@@ -98,7 +98,8 @@ impl Shims {
             std::fs::create_dir_all(&dir)
                 .map_err(RuntimeError::io(format!("creating {}", dir.display())))?;
         }
-        let (boot_id, opened_at) = (record::boot_id(), caravel_host::clock::machine_now());
+        let boot_id = record::boot_id().map_err(RuntimeError::io("reading the boot ID"))?;
+        let opened_at = caravel_host::clock::machine_now();
         let (thread_paths, thread_boot_id) = (paths.clone(), boot_id.clone());
         background::on_own_thread(move || {
             recovery::recover(&thread_paths, &thread_boot_id, opened_at);
@@ -214,7 +215,8 @@ impl Shims {
         // before it exits, so in this order a normal exit is never mistaken for a lost shim.
         let shim: Option<Process> =
             read_json(&dir.join(paths::SHIM_PID)).map_err(read(paths::SHIM_PID))?;
-        let alive = shim.is_some_and(|shim| shim.is_alive());
+        let alive = shim.map_or(Ok(false), |shim| shim.try_is_alive());
+        let alive = alive.map_err(read("the shim"))?;
         if let Some(exit) = read_json::<Exit>(&dir.join(paths::EXIT)).map_err(read(paths::EXIT))? {
             return Ok(ContainerState::Exited(exit));
         }

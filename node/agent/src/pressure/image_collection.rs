@@ -166,7 +166,6 @@ impl ImageCollector {
 
     async fn collect_periodically(&self) {
         let node = &self.node;
-        // The first collection waits for one period, because the node does not know its pods yet.
         let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
         loop {
             tick.tick().await;
@@ -228,6 +227,10 @@ impl ImageCollector {
         &self,
         thresholds: ImageThresholds,
     ) -> Result<Option<String>, CollectionError> {
+        // A node that has booted without a server does not know which images its pods need.
+        if !self.pods.are_known() {
+            return Ok(None);
+        }
         let mut records = self.state.records.lock().await;
         let usage = self.usage().await?;
         let store = self.images.clone();

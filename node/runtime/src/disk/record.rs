@@ -96,8 +96,9 @@ pub(crate) fn save_exit(layer: &Path, exit: &Exit) -> io::Result<()> {
     files::replace(layer.join(EXIT), serde_json::to_vec(exit)?, 0o644)
 }
 
-/// The kernel's random identifier of this boot; empty if it cannot be read.
-pub(crate) fn boot_id() -> String {
-    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    text.unwrap_or_default().trim().to_owned()
+/// The kernel's random identifier of this boot. Without it, every running container would seem to be
+/// from an earlier boot, and would lose its writable layer.
+pub(crate) fn boot_id() -> io::Result<String> {
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Ok(text.trim().to_owned())
 }

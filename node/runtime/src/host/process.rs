@@ -10,9 +10,17 @@ use crate::state::Process;
 /// The process's start time in clock ticks since boot, or `None` if it does not exist or is a
 /// zombie. This is field 22 of `/proc/<pid>/stat`.
 pub fn start_time(pid: i32) -> Option<u64> {
-    // A process chooses its name, which need not be UTF-8.
-    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    parse_stat(&String::from_utf8_lossy(&stat))
+    start_time_in(std::fs::read(format!("/proc/{pid}/stat"))).ok()?
+}
+
+/// As [`start_time`], but an error that does not show the process to be gone is returned.
+fn start_time_in(stat: io::Result<Vec<u8>>) -> io::Result<Option<u64>> {
+    match stat {
+        // A process chooses its name, which need not be UTF-8.
+        Ok(stat) => Ok(parse_stat(&String::from_utf8_lossy(&stat))),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn parse_stat(stat: &str) -> Option<u64> {
@@ -35,6 +43,12 @@ impl Process {
 
     pub fn is_alive(&self) -> bool {
         start_time(self.pid) == Some(self.start_time)
+    }
+
+    /// As [`Self::is_alive`], but fails if that cannot be determined, as without a free descriptor.
+    pub(crate) fn try_is_alive(&self) -> io::Result<bool> {
+        let stat = std::fs::read(format!("/proc/{}/stat", self.pid));
+        Ok(start_time_in(stat)? == Some(self.start_time))
     }
 
     /// Opens a descriptor that becomes readable when the process exits. Returns `None` if it has
@@ -108,5 +122,12 @@ mod tests {
             ..me
         };
         assert!(!other.is_alive() && !other.signal(0).unwrap());
+    }
+
+    #[test]
+    fn only_a_missing_process_counts_as_dead() {
+        let found = |code| super::start_time_in(Err(std::io::Error::from_raw_os_error(code))).ok();
+        let codes = [libc::ENOENT, libc::ESRCH, libc::EMFILE];
+        assert_eq!(codes.map(found), [Some(None), Some(None), None]);
     }
 }

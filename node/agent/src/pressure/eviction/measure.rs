@@ -24,10 +24,10 @@ use crate::pod::steps::storage::over_size_message;
 pub(super) fn node_levels(eviction: &Eviction) -> Levels {
     let (machine, paths) = (&*eviction.machine, &eviction.paths);
     let mut levels = machine_levels(machine, paths.kubelet_dir(), paths.data_dir());
-    if eviction.reserved.has_memory() {
-        let capacity = eviction
-            .reserved
-            .memory_limit(&machine.read(paths.kubelet_dir()));
+    let reserved = &eviction.reserved;
+    let limit = || reserved.memory_limit(&machine.read(paths.kubelet_dir()));
+    // The capacity is zero if the machine's memory cannot be read, which is no shortage.
+    if let Some(capacity @ 1..) = reserved.has_memory().then(limit) {
         let used = machine.pods_working_set(&eviction.cgroup_parent);
         let available = (capacity - signed(used)).max(0);
         levels.push((
