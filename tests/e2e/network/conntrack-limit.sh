@@ -26,5 +26,5 @@ trap 'kill $flood 2> /dev/null || true' EXIT
 watch_shows 100 'outgoing connections hold' k get events --field-selector involvedObject.name=greedy,reason=ConnectionLimitReached
 count=$(conntrack count) max=$(conntrack max)
 is "$((count < max * 15 / 16))" 1
-gives web k exec client -- wget -qO- -T 10 "http://$web:8080/hostname"
+gives web k exec client -- timeout 10 wget -qO- "http://$web:8080/hostname"
 ok "a pod is limited before the table is full, which its events show, and other pods still connect"
