@@ -1,7 +1,9 @@
 //! Finds the objects that work now, and that release 0.7.0 would stop. Each blocks the upgrade, and
 //! its message ends with the command that repairs it on the running cluster.
 
+mod full_nodes;
 mod ingresses;
+mod monitors;
 mod nfs_locks;
 mod policies;
 mod stock_kubelets;
@@ -9,16 +11,19 @@ mod stock_kubelets;
 use super::discovery::{Pages, Served, text};
 use super::objects::subject_of;
 use super::report::{Report, Severity};
+use full_nodes::FullNodes;
 use ingresses::IngressBlockers;
+use monitors::Monitors;
 use nfs_locks::NfsLocks;
 use serde_json::Value;
 use stock_kubelets::StockKubelets;
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
+const MONITORING: &str = "monitoring.coreos.com";
 const NETWORKING: &str = "networking.k8s.io";
 
 /// The group, the resource and the kind of the objects that the rules read. The order matters:
-/// Events and Nodes come before the pods that they concern, and so do NetworkPolicies.
+/// Events, Nodes and NetworkPolicies come before pods, and autoscalers before monitors.
 const RESOURCES: &[(&str, &str, &str)] = &[
     (NETWORKING, "servicecidrs", "ServiceCIDR"),
     (NETWORKING, "networkpolicies", "NetworkPolicy"),
@@ -31,6 +36,13 @@ const RESOURCES: &[(&str, &str, &str)] = &[
     ("", "services", "Service"),
     ("apps", "deployments", "Deployment"),
     ("apps", "statefulsets", "StatefulSet"),
+    (
+        "autoscaling",
+        "horizontalpodautoscalers",
+        "HorizontalPodAutoscaler",
+    ),
+    (MONITORING, "servicemonitors", "ServiceMonitor"),
+    (MONITORING, "podmonitors", "PodMonitor"),
     (GATEWAY_API, "httproutes", "HTTPRoute"),
     (GATEWAY_API, "grpcroutes", "GRPCRoute"),
     (GATEWAY_API, "tlsroutes", "TLSRoute"),
@@ -41,7 +53,9 @@ const RESOURCES: &[(&str, &str, &str)] = &[
 struct Blockers {
     /// Whether the cluster leaves NetworkPolicies to a CNI plugin.
     ignores_policies: bool,
+    full_nodes: FullNodes,
     ingresses: IngressBlockers,
+    monitors: Monitors,
     nfs_locks: NfsLocks,
     stock_kubelets: StockKubelets,
 }
@@ -84,6 +98,8 @@ impl Blockers {
         }
         let subject = subject_of(kind, object);
         self.ingresses.add(&subject, object);
+        self.full_nodes.add(object);
+        self.monitors.add(&subject, object);
         self.nfs_locks.add(&subject, object);
         self.stock_kubelets.add(&subject, object);
     }
@@ -91,6 +107,8 @@ impl Blockers {
     /// Returns the subject and the message of each blocker.
     fn into_messages(self) -> Vec<(String, String)> {
         let mut all = self.ingresses.blockers();
+        all.extend(self.full_nodes.blockers());
+        all.extend(self.monitors.blockers);
         all.extend(self.nfs_locks.blockers);
         all.extend(self.stock_kubelets.blockers);
         all
@@ -154,6 +172,46 @@ mod tests {
                 count,
                 "{setting} {node_name} {name}"
             );
+        }
+    }
+
+    #[test]
+    fn a_node_blocks_if_its_pods_request_more_than_it_will_offer() {
+        let server = json!({"node-role.kubernetes.io/control-plane": ""});
+        for (labels, allocatable, request, count) in [
+            (&json!({}), "4000Mi", "3900Mi", 0),
+            (&json!({}), "4000Mi", "3901Mi", 1),
+            (&server, "4000Mi", "3500Mi", 0),
+            (&server, "4000Mi", "3501Mi", 1),
+            (&server, "3800Mi", "3800Mi", 0),
+        ] {
+            let node = json!({"kind": "Node", "metadata": {"name": "a", "labels": labels}, "status": {
+                "capacity": {"memory": "4000Mi"}, "allocatable": {"memory": allocatable},
+                "nodeInfo": {"kubeletVersion": "v1.37.0+caravel-0.6.0"}}});
+            let mut pod = pod("db", "a", "Running");
+            pod["spec"]["containers"] =
+                json!([{"name": "a", "resources": {"requests": {"memory": request}}}]);
+            assert_eq!(subjects(&[node, pod]).len(), count, "{labels} {request}");
+        }
+    }
+
+    #[test]
+    fn a_monitor_blocks_if_an_autoscaler_may_need_its_credentials_in_another_namespace() {
+        let token = json!({"bearerTokenSecret": {"name": "s"}});
+        for (metric, selector, endpoint, count) in [
+            ("Pods", json!({"any": true}), &token, 1),
+            ("Pods", json!({"matchNames": ["shop"]}), &token, 1),
+            ("Pods", json!({"matchNames": ["blog"]}), &token, 0),
+            ("External", json!({"matchNames": ["blog"]}), &token, 1),
+            ("Resource", json!({"any": true}), &token, 0),
+            ("Pods", json!({"any": true}), &json!({}), 0),
+            ("External", Value::Null, &token, 0),
+        ] {
+            let objects = [
+                json!({"kind": "HorizontalPodAutoscaler", "metadata": {"namespace": "shop"}, "spec": {"metrics": [{"type": metric}]}}),
+                json!({"kind": "PodMonitor", "metadata": {"namespace": "n"}, "spec": {"namespaceSelector": selector, "podMetricsEndpoints": [endpoint]}}),
+            ];
+            assert_eq!(subjects(&objects).len(), count, "{metric} {selector}");
         }
     }
 }

@@ -25,12 +25,14 @@ impl Served {
         ))
     }
 
-    /// Returns an API version in which the resource is served, `v1` if possible.
+    /// Returns an API version in which the resource is served: the highest stable one, if any.
     pub fn api_version(&self, group: &str, plural: &str) -> Option<&str> {
-        let mut all = self.0.iter().filter(|(api_version, served)| {
+        let all = self.0.iter().filter(|(api_version, served)| {
             served == plural && kinds::split_api_version(api_version).0 == group
         });
-        all.next().map(|(api_version, _)| api_version.as_str())
+        let is_stable = |version: &str| !version.contains("alpha") && !version.contains("beta");
+        let api_versions = all.map(|(api_version, _)| api_version.as_str());
+        api_versions.max_by_key(|api_version| (is_stable(api_version), *api_version))
     }
 }
 

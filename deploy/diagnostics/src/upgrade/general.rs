@@ -128,6 +128,67 @@ const GENERAL: &[(&str, &str)] = &[
         "0.6.0",
         "nodes no longer set up a volume that none of the pod's containers uses",
     ),
+    (
+        "0.7.0",
+        "a server-side apply is refused if it has an unknown field, a repeated list key, or a null that its CRD does not allow",
+    ),
+    (
+        "0.7.0",
+        "a new external IP of a Service needs the permission to create services/externalips in the whole cluster",
+    ),
+    (
+        "0.7.0",
+        "an OIDC token's groups that begin with system: are dropped, and such a user is rejected",
+    ),
+    (
+        "0.7.0",
+        "whoever writes a ServiceMonitor or a PodMonitor must be allowed to read its Secrets, and the pods that it selects",
+    ),
+    (
+        "0.7.0",
+        "watches take part in priority and fairness while they send their initial objects",
+    ),
+    (
+        "0.7.0",
+        "requests wait, and then get 429, while the audit log's disk is too slow",
+    ),
+    (
+        "0.7.0",
+        "a server that restarts no longer creates a join token: use `caravel token create`",
+    ),
+    (
+        "0.7.0",
+        "a claim, a volume, a Namespace or a CRD that leaves a manifest file is kept, unless it has the annotation caravel.io/prune",
+    ),
+    (
+        "0.7.0",
+        "a deleted Node is registered again only when its daemon starts",
+    ),
+    (
+        "0.7.0",
+        "a Job's pod that its node stops counts as failed, even if it exits with 0",
+    ),
+    (
+        "0.7.0",
+        "a machine that is server and node keeps a tenth of its memory from pods, unless memory is reserved, and a pod gets at most a quarter of the process IDs",
+    ),
+    (
+        "0.7.0",
+        "when a disk runs low, the pods whose local-path volumes are over their size are evicted",
+    ),
+    (
+        "0.7.0",
+        "a pod may hold at most as many conntrack entries as are free",
+    ),
+    (
+        "0.7.0",
+        "in a class with backups, a new claim whose name has backups waits until it is recovered, or annotated with caravel.io/recovery=skipped",
+    ),
+    (
+        "0.7.0",
+        "a local-path volume that is in both a former and the current data directory is mounted for no new pod",
+    ),
+    ("0.7.0", "raw block volumes need the kernel module loop"),
 ];
 
 /// Reports the changes of `releases`, which are those that the upgrade applies.
