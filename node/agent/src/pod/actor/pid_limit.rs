@@ -24,9 +24,10 @@ impl Actor {
                     continue;
                 };
                 if stats.refused_forks > known {
-                    let message = "A new process or thread was refused, because the pod has reached \
+                    let message = "New processes and threads are refused: the pod has reached \
                         the node's pod-max-pids, or the node has no process IDs left for pods";
-                    node.events.pod(&pod, Kind::Warning, "PIDLimitReached", message);
+                    node.events
+                        .pod(&pod, Kind::Warning, "PIDLimitReached", message);
                 }
                 known = stats.refused_forks;
             }

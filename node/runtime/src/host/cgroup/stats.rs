@@ -97,7 +97,11 @@ pub fn read_pod(hierarchy: &Hierarchy, group: &str) -> Stats {
     let refused_forks = hierarchy.directory("pids", group).map_or(0, |pod| {
         let entries = std::fs::read_dir(&pod).into_iter().flatten().flatten();
         let containers = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        refusals(&pod).max(containers.map(|entry| refusals(&entry.path())).sum())
+        let of_containers: u64 = containers.map(|entry| refusals(&entry.path())).sum();
+        // An exited container's counter is gone, but the pod's peak still shows the limit.
+        let read = |name: &str| std::fs::read_to_string(pod.join(name)).ok();
+        let has_peaked = read("pids.peak").is_some_and(|peak| Some(peak) == read("pids.max"));
+        refusals(&pod).max(of_containers).max(u64::from(has_peaked))
     });
     Stats {
         refused_forks,
