@@ -6,6 +6,7 @@ use super::jwks::ALGORITHMS;
 use super::validation;
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::oidc::OidcFlags;
+use caravel_exporter::warnings::Warning;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -27,11 +28,19 @@ pub(crate) struct ConfigFile {
 impl ConfigFile {
     /// Keeps the current content, which must be valid, for a start that finds the file invalid.
     pub fn save_copy(&self) -> std::io::Result<()> {
-        let content = [&header(&self.path)[..], &self.bytes].concat();
-        if std::fs::read(&self.copy).is_ok_and(|saved| saved == content) {
+        if self.is_saved() {
             return Ok(());
         }
-        caravel_host::files::replace(&self.copy, content, 0o600)
+        caravel_host::files::replace(&self.copy, self.content_of_copy(), 0o600)
+    }
+
+    /// Whether the server has already run with the current content.
+    fn is_saved(&self) -> bool {
+        std::fs::read(&self.copy).is_ok_and(|saved| saved == self.content_of_copy())
+    }
+
+    fn content_of_copy(&self) -> Vec<u8> {
+        [&header(&self.path)[..], &self.bytes].concat()
     }
 }
 
@@ -151,7 +160,16 @@ impl AuthenticationSettings {
         let issuer = match (issuer, self.config.jwt.as_slice()) {
             (Some(issuer), _) => issuer,
             (None, [only]) => &only.issuer.url,
-            (None, all) => return Err(AuthenticationError::Secret(all.len())),
+            (None, all) => {
+                let error = AuthenticationError::Secret(all.len());
+                // A file that a reload has accepted must not stop the next start.
+                if !self.file.as_ref().is_some_and(ConfigFile::is_saved) {
+                    return Err(error);
+                }
+                let message = "the web UI signs in without ui-oidc-client-secret-file";
+                Warning::problem(message, error.to_string()).until_restart();
+                return Ok(());
+            }
         };
         self.client_secrets.insert(issuer.into(), secret.into());
         Ok(())
