@@ -16,9 +16,10 @@ release=$work/release machine=$(uname -m) arch=$(dpkg --print-architecture)
 ip link set lo up
 mkdir "$work"/{bin,tmp}
 
-# A wrapper stands in for the program: a debug build takes long to compress.
+# A wrapper stands in for an optimized program: a debug build takes long to compress, and is not packaged.
 cat > "$work/program" << END
 #!/bin/sh
+[ "\$1" != version ] || exec "$CARAVEL" version 2> /dev/null
 [ "\$1" = install ] || exec "$CARAVEL" "\$@"
 echo "caravel \$* [\${CARAVEL_TOKEN:-}|\${CARAVEL_JOIN_TOKEN:-}]\${K3S_TOKEN:-}" >> $work/calls
 END
