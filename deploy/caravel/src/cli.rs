@@ -348,6 +348,9 @@ pub enum ImageCommand {
     Import {
         #[command(flatten)]
         store: ImageStoreArgs,
+        /// Let garbage collection delete the images. A migration imports containerd's images so.
+        #[arg(long, hide = true)]
+        unpinned: bool,
         /// Image archives to import.
         #[arg(required = true)]
         files: Vec<PathBuf>,

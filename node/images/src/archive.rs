@@ -50,6 +50,13 @@ impl ImageStore {
             .await
     }
 
+    /// Like [`Self::import`], for images that garbage collection may delete, as it does pulled ones.
+    pub async fn import_unpinned(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
+        let (moves_existing_tags, is_pinned) = (true, false);
+        self.import_archive(path, moves_existing_tags, is_pinned)
+            .await
+    }
+
     /// `moves_existing_tags` says whether a tag that already names another image is moved to the
     /// imported image.
     async fn import_archive(

@@ -219,6 +219,9 @@ async fn an_imported_image_is_pinned_until_it_is_replaced_or_removed() {
         name.clone_from(&image.references[0]);
     }
     assert!(fixture.store.remove(&name).unwrap());
+    let layer = tar_of(&[("three", b"3")]);
+    std::fs::write(&path, docker_archive(&layer, &sha(&layer))).unwrap();
+    assert_eq!(fixture.store.import_unpinned(&path).await.unwrap().len(), 1);
     assert_eq!(fixture.store.pinned(), BTreeSet::new());
 }
 

@@ -7,10 +7,19 @@ use caravel_images::{Image, ImageStore, Keyring, Reference, Registries};
 
 pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
     match command {
-        ImageCommand::Import { store, files } => {
+        ImageCommand::Import {
+            store,
+            unpinned,
+            files,
+        } => {
             let store = open(&store)?;
             for file in files {
-                for image in store.import(&file).await? {
+                let images = if unpinned {
+                    store.import_unpinned(&file).await?
+                } else {
+                    store.import(&file).await?
+                };
+                for image in images {
                     if image.references.is_empty() {
                         println!("{}", image.id);
                     }

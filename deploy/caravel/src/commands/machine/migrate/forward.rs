@@ -259,7 +259,7 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
         let import = async {
             containers::export_image(&journal.installation, names, IMAGE_ARCHIVE).await?;
             let output = caravel_command(config)?
-                .args(["image", "import", IMAGE_ARCHIVE])
+                .args(["image", "import", "--unpinned", IMAGE_ARCHIVE])
                 .stdin(Stdio::null())
                 .output()
                 .await?;
