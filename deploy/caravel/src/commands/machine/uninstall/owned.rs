@@ -58,6 +58,7 @@ pub(super) const POD_LOGS: &[&str] = &["*_*_<id>"];
 /// The server's files, below `server-data-dir`.
 pub(super) const SERVER: &[&str] = &[
     ".caravel-*.part",
+    caravel_server::AUTHENTICATION_COPY,
     "db/.caravel-*.part",
     "db/guard",
     "db/settings.json",
