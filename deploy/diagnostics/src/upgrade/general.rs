@@ -170,7 +170,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.7.0",
-        "a machine that is server and node keeps a tenth of its memory from pods, unless memory is reserved, and a pod gets at most a quarter of the process IDs",
+        "a machine with the role up keeps a tenth of its memory from pods, unless memory is reserved, and a pod gets at most a quarter of the process IDs",
     ),
     (
         "0.7.0",
