@@ -27,7 +27,7 @@ function explanation({ state, direction }: Verdict, from: "pod" | "proxy" | unde
     return from
       ? "It depends on addresses, ports or labels that are not known here."
       : "Only some clients are allowed.";
-  if (from === "proxy") return "No rule allows the proxy. Only requests that enter at the pod's own node arrive.";
+  if (from === "proxy") return "No rule allows the proxy.";
   return `No ${direction} rule allows ${from ? "this connection" : "this port"}.`;
 }
 

@@ -34,7 +34,7 @@ export interface Verdict {
   policies: NetworkPolicy[];
 }
 
-/** The pod that the built-in proxy of another node counts as (ADR 63). */
+/** The pod that the built-in proxy counts as (ADR 63). */
 export const PROXY: Peer = { namespace: "kube-system", labels: { "app.kubernetes.io/name": "caravel-ingress" } };
 
 const NAME_LABEL = "kubernetes.io/metadata.name";
