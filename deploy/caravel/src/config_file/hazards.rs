@@ -41,9 +41,8 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     } else if args.cluster_init {
         // As in k3s, the key wins over `cluster-init`, so that a copy of the first server's file
         // joins. `server-token` and the server's own `node-token` suggest the first server itself.
-        let has_token = args.join_token.is_some() || args.join_token_file.is_some();
         names_only_others
-            && has_token
+            && mentions_token(args, file)
             && args.server_token.is_none()
             && !token_file_is_own_node_token(args)
     } else {
@@ -53,6 +52,13 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     if joins {
         args.join = listed.into_iter().map(str::to_owned).collect();
     }
+}
+
+/// Whether a token is set. An empty one in the file counts, although it produces no flag.
+fn mentions_token(args: &ServerArgs, file: &Merged) -> bool {
+    args.join_token.is_some()
+        || args.join_token_file.is_some()
+        || file.get("token").or(file.get("token-file")).is_some()
 }
 
 /// Whether `token-file` is the `node-token` that this server writes itself. In that case,
@@ -102,10 +108,9 @@ fn sign_of_a_cluster(command: &Command, args: &ServerArgs, file: &Merged) -> Opt
         return None;
     }
     let token_file = args.join_token_file.as_deref();
-    let is_in_file = file.get("token").or(file.get("token-file")).is_some();
     match crate::daemons::join_token::read(args.join_token.as_deref(), token_file) {
         Err(error) => Some(caravel_client::describe(&error)),
-        Ok(None) if !is_in_file => None,
+        Ok(None) if !mentions_token(args, file) => None,
         Ok(token) => match token.as_deref().unwrap_or_default().trim() {
             "" => Some("--token is empty".to_owned()),
             issued if issued.starts_with("K10") => Some(
