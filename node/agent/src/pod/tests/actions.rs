@@ -249,7 +249,7 @@ fn main_containers() {
 #[test]
 fn the_reason_for_a_kill_determines_whether_the_container_restarts() {
     // A new image restarts a container under every policy. A failed probe or a suspension does so
-    // unless the policy is `Never`. After a failed hook, the exit code and the policy decide.
+    // unless the policy is `Never`. After a failed hook, work under `OnFailure` runs again.
     check(
         "
         Always              | c1=outdated c2=up             | restart c1
@@ -263,7 +263,7 @@ fn the_reason_for_a_kill_determines_whether_the_container_restarts() {
         Never               | c1=not-started                | stop c1
         Never               | c1:OnFailure=not-live         | restart c1
         Always              | c1:Never=not-live             | stop c1
-        OnFailure           | h1=hook-failed                | stop h1
+        OnFailure           | h1=hook-failed                | restart h1
         OnFailure           | c1=killed-0                   | start c1
         Never               | c1=killed-0                   | start c1
         OnFailure           | i1=killed-0 c1=new            | start i1
