@@ -50,9 +50,21 @@ def is_kept(item: Object, now: Object | None) -> bool:
     return len(grown) > len(rules) and now == expected
 
 
+def expect_node_watches(item: Object, now: Object) -> None:
+    """Since 0.7.0, this FlowSchema also matches watches. It asks for such updates by an annotation, as in Kubernetes."""
+    rule = item["spec"]["rules"][0]["resourceRules"][0]
+    if rule["verbs"] == ["list"]:
+        rule["verbs"] = ["list", "watch"]
+        item["metadata"]["generation"] += 1
+        for name in ("resourceVersion", "managedFields"):
+            del item["metadata"][name], now["metadata"][name]
+
+
 earlier = read(sys.argv[1])
 later = read(sys.argv[2])
 drop_added_settings(earlier["ServiceCIDR /kubernetes"], later["ServiceCIDR /kubernetes"])
+if (schema := "FlowSchema /system-node-lists") in earlier:
+    expect_node_watches(earlier[schema], later[schema])
 later = without_added(later, earlier)
 wrong = [f"{name} was\n{item}\nand is\n{later.get(name)}" for name, item in earlier.items() if not is_kept(item, later.get(name))]
 if wrong or not earlier:
