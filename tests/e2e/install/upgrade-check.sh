@@ -92,6 +92,23 @@ says 'behaviour +Deployment default/probed .*exec probes'
 never 'fine-|ReplicaSet'
 echo "ok   a pod of each template goes through admission"
 
+inside kubectl create -f - > /dev/null 2>&1 << END
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: probed}, ports: [{port: 80}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {podSelector: {}}}
+---
+{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web, annotations: {ingress.caravel.io/auth-type: basic}},
+ spec: {ingressClassName: caravel, tls: [{hosts: [a.test]}],
+  rules: [{host: a.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]}}
+END
+check 1
+says '^Blocker +would-stop +NetworkPolicy default/closed'
+says '^Blocker +would-stop +Ingress default/web .*403'
+says '^Blocker +would-stop +Ingress default/web .*redirected'
+inside sh -ec "$(sed -n 's/^Blocker .*: kubectl /kubectl /p' "$work/said")" > /dev/null
+check 0
+echo "ok   a site that would stop blocks the upgrade until the printed commands have run"
+
 for line in 'tls-sann: a' 'peer-port: many' 'max-pods: -' '[a'; do
   echo "$line" > "$work/bad.yaml"
   check 1 --config "$work/bad.yaml"

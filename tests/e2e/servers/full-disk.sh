@@ -50,9 +50,15 @@ for fill in "cat /dev/zero > $small/filler" "for i in \$(seq 100); do touch $sma
   eventually 60 small_kubectl get configmap precious
 done
 small_kubectl delete configmap precious > /dev/null
+status=0
+on_node "$CARAVEL" snapshot save --kubeconfig $small/etc/kubeconfig.yaml "$work/unproven.snapshot" 2> /dev/null || status=$?
+is $status 3 'the exit status of a snapshot without a trial restore'
 on_node sh -c "rm $small/filler*"
 eventually 30 small_kubectl create configmap after
 stop
+on_node sh -c "rm -r $small/data/db/*"
+start
+! wait $server || die 'a server that had lost its datastore created a cluster'
 on_node sh -c "rm -r $small/data $small/etc; for i in \$(seq 100); do touch $small/filler-\$i 2> /dev/null; done; true"
 start
 eventually 30 grep 'has no free inodes' "$LAB/logs/small.log"
