@@ -6,10 +6,11 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/chaos.bash"
 own_lab --disk-size 1Gi --server-config 'node-failure-profile: fast'
+# The pod writes a file, because a pod that would free nothing is not evicted for a full disk.
 kubectl create -f - > /dev/null << END
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web}},
   spec: {terminationGracePeriodSeconds: 1, nodeSelector: {kubernetes.io/hostname: node-1},
-    containers: [{name: main, image: 'busybox:1.36', command: [httpd, -f, -p, '8080', -h, /etc]}]}}}}
+    containers: [{name: main, image: 'busybox:1.36', command: [sh, -c, 'dd if=/dev/zero of=/data bs=1M count=20 & exec httpd -f -p 8080 -h /etc']}]}}}}
 END
 kubectl expose deployment web --port 8080 > /dev/null
 kubectl create ingress web --rule='site.test/*=web:8080,tls' > /dev/null
