@@ -7,13 +7,14 @@
 use super::client::Client;
 use super::plan::Machine;
 use anyhow::Context as _;
+use caravel_client::Api;
 use caravel_pod::fencing::{self, ANNOTATION, Coverage, LEASE};
 use caravel_rpc::cluster::v1::member::Role;
 use futures::future::try_join_all;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use kube::api::{Api, ListParams, Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,7 +63,7 @@ pub async fn suspend(client: &Client, nodes: Nodes<'_>) -> anyhow::Result<()> {
     };
     let suspending = async {
         let mut hosts = BTreeSet::new();
-        for pod in Api::<Pod>::all(client.api()).list(&on_nodes).await? {
+        for pod in Api::<Pod>::all(client.api()).list(&on_nodes).await?.items {
             let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
             if let Some(node) = node.filter(|_| fencing::is_requested(&pod)) {
                 set_suspended(client, &pod, true).await?;
@@ -102,7 +103,7 @@ pub async fn resume(client: &Client, nodes: Nodes<'_>) -> anyhow::Result<()> {
     };
     let resuming = async {
         let pods = Api::<Pod>::all(client.api());
-        for pod in pods.list(&on_nodes.labels(SUSPENDED)).await? {
+        for pod in pods.list(&on_nodes.labels(SUSPENDED)).await?.items {
             set_suspended(client, &pod, false).await?;
         }
         anyhow::Ok(())
@@ -117,17 +118,15 @@ async fn set_suspended(client: &Client, pod: &Pod, is_suspended: bool) -> anyhow
     } else {
         (None, Some(LEASE))
     };
-    let patch = Patch::Merge(json!({"metadata": {
+    let changes = json!({"metadata": {
         "uid": pod.uid(),
         "labels": {SUSPENDED: label},
         "annotations": {ANNOTATION: annotation},
-    }}));
+    }});
+    let patch = Patch::Merge(&changes);
     let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
     let pods = Api::<Pod>::namespaced(client.api(), &namespace);
-    match pods
-        .patch_metadata(&name, &PatchParams::default(), &patch)
-        .await
-    {
+    match pods.patch(&name, &PatchParams::default(), &patch).await {
         // The pod was deleted or replaced meanwhile.
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         patched => patched
