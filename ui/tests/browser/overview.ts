@@ -157,7 +157,7 @@ await browse([admin.origin, colleague.origin], {
     await lane(page, "store:80").getByRole("link", { name: "only-crash" }).waitFor();
     assert.equal(await page.getByRole("group", { name: /^Service / }).count(), 1);
     await until("another node's proxy is blocked", () => get(otherNode) !== "200");
-    await until("the pod's own node is not", () => get(ownNode) === "200");
+    await until("so is that of the pod's own node", () => get(ownNode) !== "200");
   },
   "the picture fits a phone": fitsAPhone,
   "a policy allows the proxy, but not every pod": async (page) => {
