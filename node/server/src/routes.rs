@@ -83,11 +83,8 @@ pub(crate) async fn handle(
             stats::scraped::changes(state, request).await
         }
         ["stats", "summary"] if read_only => {
-            caravel_host::offload(stats::summary::serve(
-                state,
-                query.flag("only_cpu_and_memory"),
-            ))
-            .await
+            let is_brief = query.flag("only_cpu_and_memory");
+            caravel_host::offload(stats::summary::serve(state, is_brief)).await
         }
         ["logs"] if query.text("query").is_some() => text(
             StatusCode::NOT_IMPLEMENTED,
