@@ -2,7 +2,7 @@
 # A server starts on a disk without free blocks or inodes, serves reads, and accepts the deletions that free the disk.
 # long: 25 data
 # tags: own-lab
-# shellcheck disable=SC2016 # the hosts have their own shell
+# shellcheck disable=SC2016,SC2154 # the hosts have their own shell, and own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 # With --nat, the server's machine is a node too.
