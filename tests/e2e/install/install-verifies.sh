@@ -71,7 +71,9 @@ refuses 'already belongs to a cluster' node --server=https://127.0.0.1:1 --token
 echo "{server: 'https://127.0.0.1:1', token: '$foreign'}" > "$work/outdated.yaml"
 has "$(on_node caravel install node --dry-run --config=outdated.yaml)" 'nothing was done'
 shows "k3s's selinux is not supported" on_node K3S_SELINUX=true caravel install node --dry-run
-refuses 'would create a second one' up --cluster-init
+# With the key `server` and a token, as in the node's own file, the server would join instead.
+echo 'cluster-init: true' > "$work/founder.yaml"
+refuses 'would create a second one' up --config=founder.yaml
 refuses 'systemctl disable --now caravel-node' up --join="$CARAVEL_SERVERS"
 refuses 'previous configuration was restored' node --node-taint=late:NoSchedule
 is "$(< "$etc/config.yaml")" "$saved"
